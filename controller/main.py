@@ -38,7 +38,7 @@ from controller.eventlog.errors import LogError, LogUnavailable
 from controller.pki.credentials import read_credentials
 from controller.pki.signing import Ed25519Signer
 from controller.readmodel.store.connections import StoreError, StoreInUse
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from controller.rpc.health import LIVENESS, is_serving
 from controller.rpc.health_listener import LIVE_PATH, READY_PATH, passes_check
 from controller.telemetry import gc_tuning, logs
@@ -232,7 +232,7 @@ def genesis(root_key: str, key: Path, controller: str, domain: str, out: Path) -
             root = Ed25519Signer(as_signing_key(open_key(key_data, ask_pin)))
         else:
             root = Ed25519Signer.load(Path(root_key))
-        signed_genesis = make_genesis(root, Ed25519Signer.load(key), controller, domain)
+        signed_genesis = create_genesis(root, Ed25519Signer.load(key), controller, domain)
         with out.open("xb") as file:
             file.write(signed_genesis.SerializeToString())
     except (OSError, TrustError) as error:

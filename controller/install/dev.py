@@ -27,7 +27,7 @@ import tomlkit
 
 from controller.eventlog import die_with_parent
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from federation.events.identifiers import controller_id_for_domain
 from souverix.dial.dialer import Dialer
 from souverix.settings.options import option
@@ -153,7 +153,7 @@ def _write_configs(directory: Path, address: str) -> None:
         controller_id_for_domain(DOMAIN),
     )
     signer.save(directory / "signing-key.pem")
-    genesis = make_genesis(root, signer, controller_id, DOMAIN)
+    genesis = create_genesis(root, signer, controller_id, DOMAIN)
     (directory / "genesis.bin").write_bytes(genesis.SerializeToString())
     controller = {
         "controller": {"id": controller_id, "domain": DOMAIN, "data_dir": "controller"},

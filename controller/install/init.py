@@ -20,7 +20,7 @@ from controller.install.host import (
     report_errors,
 )
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import InvalidWrite
 from federation.events.identifiers import controller_id_for_domain
@@ -99,7 +99,7 @@ def init_command(
         _validate_controller_id(domain)
         signing_key = ensure_signing_key(root_key, ask_pin) if root_key else SigningKey.generate()
         signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(signing_key)
-        genesis = make_genesis(root_signer, signer, controller_id_for_domain(domain), domain)
+        genesis = create_genesis(root_signer, signer, controller_id_for_domain(domain), domain)
         certificate = root.issue_authority(key.public_key(), domain, now)
         ca = Authority(key, (certificate, root.certificate))
         random_passphrase = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()

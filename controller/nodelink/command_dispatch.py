@@ -56,7 +56,7 @@ from controller.pki.secret_delivery import SecretDelivery
 from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
-from controller.replica.retrying_commits import commit, submissions
+from controller.replica.retrying_commits import commit, split_submissions
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
@@ -322,7 +322,7 @@ class Dispatcher:
             for target, message in group:
                 proposal.write(*delivery_key(target), message, principal=principal)
 
-        for group in submissions(records, lambda record: record[1].ByteSize()):
+        for group in split_submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
         desired = DesiredStates(self._replica.state)
         sends = [

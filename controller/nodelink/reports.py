@@ -40,7 +40,7 @@ from controller.replica.blobs import (
     StoreFull,
 )
 from controller.replica.journal import Journal
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.replica.retrying_commits import commit, wait_for_log_space
 from controller.scheduling.pacer import Pacer
 from federation.writes.proposal import MAX_EVENT_BYTES
@@ -242,7 +242,7 @@ class ReportIntake:
             if len(self._requested) + len(digests) > MAX_CHUNKS_WANTED and self._requested:
                 return
             lacking = await self._blobs.missing_for_owners(
-                Owned(self._link.domain, d) for d in digests
+                ContentClaim(self._link.domain, d) for d in digests
             )
             missing = [each.digest for each in lacking]
             waiting.missing = set(missing)

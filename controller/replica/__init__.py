@@ -1,1 +1,1 @@
-"""A replica's life: election, replay, journal, writes and their durability."""
+"""The replica lifecycle and write path: leader election, log replay, group commit and durability tracking."""

@@ -1,4 +1,4 @@
-"""Waits until a write that another controller made is in effect here, so that the client can read its own write."""
+"""Provides read-your-writes consistency for forwarded writes, by waiting until their events are applied locally."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from federation.events.identifiers import LANES, Lane, Origin, StreamId
 from federation.state.state import Applied, FederationState
 from souverix.v1 import receipt_pb2
 
-#: Maximum wait in seconds. Events normally follow their receipt within tens of milliseconds. After this time, the link
-#: has just failed or has a long backlog, and the caller should get its answer.
+#: Maximum time to wait for the events. They normally arrive within tens of milliseconds of the receipt. A longer delay
+#: means that the link has failed or has a large backlog, and the response should not be held up any further.
 MAX_WAIT_S = 5.0
 
 
-class Arrivals:
-    """Waits for the writes of other controllers at one replica."""
+class WriteArrivalWaiter:
+    """Waits for forwarded writes to replicate back to this replica."""
 
     def __init__(self, state: FederationState, changes: Changes) -> None:
         self._state = state
@@ -28,15 +28,17 @@ class Arrivals:
     async def wait_for_write(
         self, method: str, response: bytes, remaining_s: float | None
     ) -> bytes:
-        """Returns the response of a write made elsewhere, once its events are in effect here. If they do not arrive in
-        time, its receipts say so. `remaining_s` is the time until the caller's deadline.
+        """Waits until a forwarded write's events are applied locally, then returns its serialized response.
+
+        On timeout, the receipts in the response are marked `arrival_pending`. `remaining_s` is the time left until the
+        caller's deadline.
         """
         reply = _response_type(method).FromString(response)
-        receipts = [receipt for receipt in _receipts_in(reply) if receipt.positions]
+        receipts = [receipt for receipt in _iter_receipts(reply) if receipt.positions]
         if not receipts:
             return response
         positions = _highest_sequences(receipts)
-        # Keep back a tenth of the caller's time, so that the response still arrives.
+        # Reserve 10% of the remaining time for delivering the response.
         timeout_s = MAX_WAIT_S if remaining_s is None else min(MAX_WAIT_S, remaining_s * 0.9)
         if await self._wait(positions, timeout_s):
             return response
@@ -73,11 +75,11 @@ class Arrivals:
 def _response_type(method: str) -> type[Message]:
     service, _, name = method.lstrip("/").rpartition("/")
     descriptor = descriptor_pool.Default().FindServiceByName(service).FindMethodByName(name)
-    kind: type[Message] = message_factory.GetMessageClass(descriptor.output_type)
-    return kind
+    response_class: type[Message] = message_factory.GetMessageClass(descriptor.output_type)
+    return response_class
 
 
-def _receipts_in(reply: Message) -> Iterator[receipt_pb2.WriteReceipt]:
+def _iter_receipts(reply: Message) -> Iterator[receipt_pb2.WriteReceipt]:
     """Yields the receipt of a write, or the receipts of a batch's items."""
     fields = reply.DESCRIPTOR.fields_by_name
     if "receipt" in fields:
@@ -88,7 +90,7 @@ def _receipts_in(reply: Message) -> Iterator[receipt_pb2.WriteReceipt]:
 
 
 def _highest_sequences(receipts: list[receipt_pb2.WriteReceipt]) -> dict[StreamId, int]:
-    """Returns the highest sequence number that the receipts name for each stream."""
+    """Returns the highest sequence number of each stream in `receipts`."""
     highest: dict[StreamId, int] = {}
     for receipt in receipts:
         origin = Origin(receipt.controller, receipt.incarnation)

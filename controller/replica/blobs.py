@@ -1,11 +1,10 @@
-"""Stores blobs as chunks on the local disk, outside the event log. Each file is named by the SHA-256 of its
-content.
+"""A content-addressed store for blob chunks on the local disk, outside the event log.
 
-A chunk is written to a temporary file, flushed, and renamed; then its directory is flushed. So a chunk that exists is
-complete. The replicas of a controller may share a directory, because two writers of the same name write the same bytes.
-Every read verifies the digest, so damaged data is never passed on.
+Each file is named after the SHA-256 of its content and is written atomically (temporary file, fsync, rename, directory
+fsync), so an existing chunk is always complete. Replicas can share the directory, because concurrent writers of a file
+write identical bytes. Every read verifies the digest, so corrupt data is never served.
 
-A chunk is stored once, but each domain must send it before it may have it (`owners.py`).
+Chunks are deduplicated across domains, but a domain must upload a chunk itself before it can read it (`owners.py`).
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from controller.replica.additions import Additions, Item
-from controller.replica.owners import Owned, Ownership
+from controller.replica.additions import ContentFeed, Item
+from controller.replica.owners import ContentClaim, Ownership
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
 from souverix.payloads.files import stat_files
 from souverix.trust.documents import sha256_digest
@@ -27,39 +26,39 @@ from souverix.v1 import observation_pb2
 #: Maximum size of a chunk, as defined by the node link's protocol.
 MAX_CHUNK_BYTES = 256 * 1024
 
-#: Maximum size of all chunks. The package lists of 20,000 hosts with 200 KB each fit, and so does the disk of a zone.
+#: Maximum total size of the store. It holds 200 KB package lists for 20,000 hosts, and still fits on a zone's disk.
 MAX_STORE_BYTES = 4 * 1024 * 1024 * 1024
 
 DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 
 
 class BlobStoreError(Exception):
-    """Base class of the store's errors."""
+    """Base class for blob store errors."""
 
 
 class InvalidChunk(BlobStoreError, ValueError):
-    """The bytes do not match the digest, or are too many. The sender must correct the request."""
+    """The chunk is too large or does not match its digest."""
 
 
 class ChunkMissing(BlobStoreError, KeyError):
-    """The chunk is not here, or was damaged. Another controller or the sender may have it."""
+    """The chunk is not stored locally, or was corrupt. Another controller or the original sender may have it."""
 
 
 class StoreFull(BlobStoreError):
     """The store or its disk is full. An operator must free space, or nodes must report less."""
 
 
-def chunks_in(blob: observation_pb2.BlobRef) -> list[str]:
+def chunk_digests(blob: observation_pb2.BlobRef) -> list[str]:
     """Returns the digests of a blob's chunks. A blob without a list of chunks is itself one chunk."""
     return [chunk.digest for chunk in blob.chunks] or [blob.digest]
 
 
 class BlobStore:
-    """The chunks below one directory. Disk operations run in worker threads."""
+    """A directory of content-addressed chunks. Disk operations run in worker threads."""
 
     def __init__(self, directory: Path, max_bytes: int = MAX_STORE_BYTES) -> None:
-        #: Wait for their copies before anything that needs them is committed or acknowledged.
-        self.additions = Additions()
+        #: Wait until new chunks are replicated before committing or acknowledging anything that refers to them.
+        self.additions = ContentFeed()
         self.owners = Ownership(directory / "owners", self.additions)
         self.directory = directory
         self._max_bytes = max_bytes
@@ -70,20 +69,20 @@ class BlobStore:
         """Returns a chunk. Raises `ChunkMissing`, `InvalidChunk`, `OSError`."""
         return await asyncio.to_thread(self._read, self._path(digest), digest)
 
-    async def get_owned(self, chunk: Owned) -> bytes:
-        """Returns a chunk that a domain has reported.
+    async def get_owned(self, chunk: ContentClaim) -> bytes:
+        """Returns a chunk if the given domain has reported it.
 
-        Raises like `get`, and `ChunkMissing` if only others have reported it.
+        Raises `ChunkMissing` if only other domains have reported it, and the same errors as `get`.
         """
         if await self.owners.reported.unproven([chunk]):
-            raise ChunkMissing(f"chunk {chunk.digest} is not here")
+            raise ChunkMissing(f"chunk {chunk.digest} not found")
         return await self.get(chunk.digest)
 
     async def assemble(self, chunks: Iterable[str], max_bytes: int) -> bytes | None:
-        """Returns the value that consists of these chunks, in order; None when a chunk is missing.
+        """Concatenates `chunks` into a blob. Returns None if any chunk is missing.
 
-        Each chunk is verified. The caller must check the whole value against its own digest. Raises `InvalidChunk` when
-        the value is larger than `max_bytes`.
+        Each chunk is verified, but the caller must verify the digest of the whole blob. Raises `InvalidChunk` if the
+        blob is larger than `max_bytes`.
         """
         data = bytearray()
         for chunk in chunks:
@@ -92,61 +91,63 @@ class BlobStore:
             except (ChunkMissing, OSError):
                 return None
             if len(data) > max_bytes:
-                raise InvalidChunk(f"the value is larger than {max_bytes} bytes")
+                raise InvalidChunk(f"the blob is larger than {max_bytes} bytes")
         return bytes(data)
 
     async def missing(self, digests: Iterable[str]) -> list[str]:
-        """Returns those digests whose chunks are not here, each once, in order. Leaves out invalid digests."""
-        paths = {d: self._path(d) for d in digests if DIGEST_PATTERN.fullmatch(d)}
+        """Returns the digests that are not in the store, in order. Skips duplicate and invalid digests."""
+        paths = {
+            digest: self._path(digest) for digest in digests if DIGEST_PATTERN.fullmatch(digest)
+        }
         return await asyncio.to_thread(
-            lambda: [d for d, path in paths.items() if not path.exists()]
+            lambda: [digest for digest, path in paths.items() if not path.exists()]
         )
 
-    async def missing_for_owners(self, claimed: Iterable[Owned]) -> list[Owned]:
-        """Returns those chunks that their domains must still send, each once, in order. Leaves out invalid ones."""
-        claims = [each for each in dict.fromkeys(claimed) if each.is_valid]
+    async def missing_for_owners(self, claimed: Iterable[ContentClaim]) -> list[ContentClaim]:
+        """Returns the claims for which the domain must still upload the chunk. Skips duplicate and invalid claims."""
+        claims = [claim for claim in dict.fromkeys(claimed) if claim.is_valid]
         if not claims:
             return []
         unproven = await self.owners.reported.unproven(claims)
-        missing = set(await self.missing(each.digest for each in claims))
-        return [each for each in claims if each in unproven or each.digest in missing]
+        missing = set(await self.missing(claim.digest for claim in claims))
+        return [claim for claim in claims if claim in unproven or claim.digest in missing]
 
     async def put(self, digest: str, data: bytes, reported_by: str = "") -> None:
-        """Stores a chunk durably, unless it is here already. The domain `reported_by` then owns it.
+        """Stores a chunk durably if it is new, and records the domain `reported_by` as an owner.
 
         Raises `InvalidChunk`, `StoreFull`.
         """
         path = self._path(digest)
         if len(data) > MAX_CHUNK_BYTES:
             raise InvalidChunk(
-                f"chunk {digest} is {len(data)} bytes; at most {MAX_CHUNK_BYTES} are allowed"
+                f"chunk {digest} is too large ({len(data)} bytes, limit {MAX_CHUNK_BYTES})"
             )
         if sha256_digest(data) != digest:
-            raise InvalidChunk(f"the bytes sent as chunk {digest} have another digest")
+            raise InvalidChunk(f"the content of chunk {digest} does not match its digest")
         async with self._writing:
             try:
                 await asyncio.to_thread(self._write, path, data)
                 self.additions.add([Item(kind=CONTENT_KIND_CHUNK, digest=digest)])
                 if reported_by:
-                    await self.owners.reported.add([Owned(reported_by, digest)])
+                    await self.owners.reported.add([ContentClaim(reported_by, digest)])
             except OSError as error:
                 raise StoreFull(
-                    f"{self.directory} cannot store blobs ({error.strerror}); make room on its disk"
+                    f"failed to store a blob in {self.directory} ({error.strerror}); free up disk space"
                 ) from error
 
     def digests(self, prefix: str = "??") -> list[str]:
-        """Returns the digests of all chunks, or of those whose first two digits match a pattern. Blocks."""
+        """Lists the stored digests whose first two hex digits match the glob pattern `prefix`. Blocks."""
         digests = (f"sha256:{path.name}" for path in self.directory.glob(f"{prefix}/*"))
         return sorted(filter(DIGEST_PATTERN.fullmatch, digests))
 
     def size_bytes(self) -> int:
-        """Returns the total size, with the few files that interrupted writes left behind. Blocks."""
+        """Returns the total size of the store, including leftovers from interrupted writes. Blocks."""
         return sum(status.st_size for _, status in stat_files(self.directory, "??/*"))
 
     def _path(self, digest: str) -> Path:
         if not DIGEST_PATTERN.fullmatch(digest):
             raise InvalidChunk(
-                f"{digest[:80]!r} is not a digest (sha256: and 64 hexadecimal digits)"
+                f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits"
             )
         name = digest.partition(":")[2]
         return self.directory / name[:2] / name
@@ -155,11 +156,11 @@ class BlobStore:
         try:
             data = path.read_bytes()
         except FileNotFoundError as error:
-            raise ChunkMissing(f"chunk {digest} is not here") from error
+            raise ChunkMissing(f"chunk {digest} not found") from error
         if sha256_digest(data) != digest:
             with contextlib.suppress(OSError):
                 path.unlink()
-            raise ChunkMissing(f"chunk {digest} was damaged on disk, and is deleted")
+            raise ChunkMissing(f"chunk {digest} was corrupt and has been deleted")
         return data
 
     def _write(self, path: Path, data: bytes) -> None:
@@ -169,7 +170,7 @@ class BlobStore:
             return
         if self._size_bytes + len(data) > self._max_bytes:
             raise StoreFull(
-                f"the store of blobs holds {self._size_bytes} of {self._max_bytes} bytes"
+                f"the blob store is full ({self._size_bytes} of {self._max_bytes} bytes used)"
             )
         path.parent.mkdir(parents=True, exist_ok=True)
         write_durably(path, data, private=True)

@@ -1,4 +1,4 @@
-"""Declares and finds the children of a controller, and decides whether a new child may have its ids."""
+"""Declares and lists child controllers, and checks whether the IDs of a new child are available."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from federation.writes.domains import DomainDeclaration
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import authority_pb2, domain_pb2
 
-#: The kind of a new domain at each level that a child can have.
+#: The default domain kind for each authority level that a child can have.
 DOMAIN_KINDS = {
     authority_pb2.AUTHORITY_LEVEL_REGIONAL: domain_pb2.DOMAIN_KIND_REGION,
     authority_pb2.AUTHORITY_LEVEL_LOCAL: domain_pb2.DOMAIN_KIND_EDGE_ZONE,
@@ -21,13 +21,13 @@ DOMAIN_KINDS = {
 }
 
 
-def child_declaration(
+def build_child_declaration(
     domain: str, parent: str, public_key: bytes, level: authority_pb2.AuthorityLevel, reason: str
 ) -> DomainDeclaration:
     """Returns the default declaration of `domain` as a child of `parent`.
 
-    `public_key` is its controller's signing key. `level` is LOCAL if unspecified, and decides the kind and the sync
-    mode. `reason` is shown to users.
+    `public_key` is the child controller's signing key. `level` defaults to LOCAL, and determines the domain kind and
+    sync mode. `reason` is shown to users.
     """
     level = level or authority_pb2.AUTHORITY_LEVEL_LOCAL
     is_air_gapped = level == authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS
@@ -44,8 +44,8 @@ def child_declaration(
     )
 
 
-def children_of(config: ControllerConfig, state: FederationState) -> dict[str, str]:
-    """Returns a controller's children, without retired ones: controller id -> domain."""
+def child_controllers(config: ControllerConfig, state: FederationState) -> dict[str, str]:
+    """Returns the domain of each child controller, keyed by controller ID. Retired children are excluded."""
     table = state.authority
     return {
         controller: domain
@@ -55,33 +55,36 @@ def children_of(config: ControllerConfig, state: FederationState) -> dict[str, s
     }
 
 
-def why_taken(
+def id_conflict_reason(
     state: FederationState, domain: str, controller: str, parent: str, source: str = ""
 ) -> str:
-    """Returns why a new child of `parent` cannot have these ids, as far as is known here. Empty: it can.
+    """Returns why a new child of `parent` cannot use these IDs, or "" if no conflict is known locally.
 
-    `source` is the domain that it would succeed.
+    If the child is created by a move, `source` is the domain that it replaces.
     """
     if domain in state.authority.retired:
-        return f"domain {domain} is retired, and ids are never used again"
+        return f"domain {domain} is retired, and IDs cannot be reused"
     if domain in state.authority.records or domains_with_collision(state, f"domains/{domain}"):
-        return f"the id of domain {domain} is taken, or was once; ids are never used again"
+        return f"domain ID {domain} has already been used; IDs cannot be reused"
     if serves_another(state, controller, domain):
-        return f"the id of controller {controller} belongs to the controller of another domain"
-    return why_reserved(state, domain, parent, source)
+        return f"controller ID {controller} is already used by another domain"
+    return id_reserved_reason(state, domain, parent, source)
 
 
-def why_successor_taken(state: FederationState, move: DomainMove) -> str:
-    """Like `why_taken`, for the successor of a move."""
+def successor_id_conflict_reason(state: FederationState, move: DomainMove) -> str:
+    """Returns why the successor domain of `move` cannot use its IDs, or "" if it can."""
     controller = controller_id_for_domain(move.successor)
-    return why_taken(state, move.successor, controller, move.parent, move.source)
+    return id_conflict_reason(state, move.successor, controller, move.parent, move.source)
 
 
-def why_reserved(state: FederationState, domain: str, parent: str, source: str = "") -> str:
-    """Returns why a move keeps a new child of `parent` from having an id. Empty: none does."""
+def id_reserved_reason(state: FederationState, domain: str, parent: str, source: str = "") -> str:
+    """Returns an error message if another move has reserved the ID `domain`, or "" otherwise.
+
+    `parent` and `source` identify the caller's own move, if any, whose reservation is not a conflict.
+    """
     move = find_reserving_move(state, domain, parent, source)
     return (
-        f"the id of domain {domain} was given to the successor of {move.source}, and stays so"
+        f"domain ID {domain} is permanently reserved for the successor of {move.source}"
         if move
         else ""
     )

@@ -1,8 +1,9 @@
-"""Keeps the store's part of the log small. Every replica runs this task.
+"""Keeps the store within its size budget by moving old commits to the archive. Runs on every replica.
 
-Each replica archives the commits that it has applied. Only the leader trims the store. It keeps commits that its own
-read model, or the archive of another replica, still needs. For other replicas this has a limit, so that a replica that
-is gone for good cannot fill the store. Peers do not delay trimming: they are served from the archive.
+Each replica archives the commits that it has applied, but only the leader trims the store. The leader retains commits
+that its own read model has not persisted, or that another replica has not archived. The second condition is waived
+above a size limit, so that a permanently failed replica cannot fill the store. Sync peers never delay trimming, because
+they can be served from the archive.
 """
 
 from __future__ import annotations
@@ -21,28 +22,27 @@ from controller.scheduling.time_slices import TimeSlices
 
 _log = logging.getLogger(__name__)
 
-#: Interval in seconds between two checks of the log's size. The writes of one second are at most a tenth of the
-#: smallest budget in use.
+#: Interval between log size checks. One second of writes is at most a tenth of the smallest budget in use.
 INTERVAL_S = 2.0
 
-#: Pause in seconds after a failure, such as a full disk or an unavailable etcd.
+#: Delay before retrying after a failure, such as a full disk or an etcd outage.
 RETRY_S = 15.0
 
-#: Share of the budget to which the store is trimmed once it exceeds the budget. Trimming less often costs less, because
-#: each time the history is compacted and the file rewritten. Replicas can follow the remaining commits without reading
-#: files.
-TRIM_TARGET_SHARE = 0.5
+#: A store that exceeds its budget is trimmed to this fraction of it. Each round triggers a compaction and a
+#: defragmentation, so infrequent rounds are cheaper. The remaining commits let standbys follow the log without reading
+#: the archive.
+TRIM_TARGET_FRACTION = 0.5
 
-#: Maximum size of the store, in budgets, up to which commits are kept for replicas that have not archived them. Beyond
-#: it, these replicas need copies of the archive files.
+#: Commits are retained for lagging replicas until the store reaches this multiple of its budget. After that, those
+#: replicas must copy the segment files instead.
 MAX_RETAINED_BUDGETS = 4
 
-#: Size of the commits not yet archived, in budgets, above which archiving no longer pauses for other work.
+#: Archiving is no longer throttled once the unarchived backlog exceeds this multiple of the budget.
 MAX_BACKLOG_BUDGETS = 1
 
 
-class Compaction:
-    """The compaction of one replica's log. Call `run` to run it."""
+class LogCompactor:
+    """A background task that archives and trims one replica's log."""
 
     def __init__(self, replica: Replica, log: ArchivedLog, budget_bytes: int) -> None:
         self._replica = replica
@@ -54,25 +54,25 @@ class Compaction:
         self._archived_bytes = -SEGMENT_BYTES
         self._published_to = -1
         self._lagging_replicas: frozenset[str] = frozenset()
-        #: Trimmed space may not have been returned to the system yet, for example by an earlier process.
+        #: Initially true, because a previous process may have trimmed the store without reclaiming the space.
         self._needs_reclaim = True
 
     async def run(self) -> None:
-        """Compacts the log regularly, until cancelled."""
+        """Compacts the log periodically until cancelled."""
         await self._replica.replayed()
         while True:
-            pause_s = INTERVAL_S
+            delay_s = INTERVAL_S
             try:
                 await self.run_once()
             except (Fenced, HeadMoved, JournalClosed) as error:
                 _log.info("compaction aborted: leadership lost", extra={"reason": str(error)})
             except (LogError, OSError) as error:
                 _log.error("failed to compact the event log", extra={"error": str(error)})
-                pause_s = RETRY_S
-            await asyncio.sleep(pause_s)
+                delay_s = RETRY_S
+            await asyncio.sleep(delay_s)
 
     async def run_once(self) -> None:
-        """Archives and trims what is due now. After an error, the next call continues from there."""
+        """Runs one archive and trim pass. After an error, the next pass resumes where this one stopped."""
         try:
             await self._archive()
             if self._replica.is_leader:
@@ -87,12 +87,12 @@ class Compaction:
             applied_bytes - self._archived_bytes >= SEGMENT_BYTES
             or replica.state.next_offset - log.archived_to >= SEGMENT_COMMITS
         ):
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             while (segment := await log.archive_next()) is not None:
                 self._archived_bytes += segment.commit_bytes
                 if replica.applied_bytes - self._archived_bytes <= self._max_backlog_bytes:
-                    await self._time_slices.rest(time.monotonic() - began_s)
-                began_s = time.monotonic()
+                    await self._time_slices.rest(time.monotonic() - started_s)
+                started_s = time.monotonic()
             self._archived_bytes = applied_bytes
         if log.archived_to != self._published_to:
             await log.note_archived(replica.config.controller.replica)
@@ -108,16 +108,16 @@ class Compaction:
             safe_offset = await self._safe_offset(size_bytes)
             for segment in segments:
                 if (
-                    size_bytes <= TRIM_TARGET_SHARE * self._budget_bytes
+                    size_bytes <= TRIM_TARGET_FRACTION * self._budget_bytes
                     or segment.end > safe_offset
                 ):
                     break
-                began_s = time.monotonic()
+                started_s = time.monotonic()
                 await log.trim(leadership, segment)
                 self._needs_reclaim = True
                 size_bytes -= segment.commit_bytes
                 trimmed_bytes += segment.commit_bytes
-                await self._time_slices.rest(time.monotonic() - began_s)
+                await self._time_slices.rest(time.monotonic() - started_s)
         if self._needs_reclaim:
             reclaimed = await log.store.reclaim()
             self._needs_reclaim = False
@@ -133,21 +133,21 @@ class Compaction:
                 )
 
     async def _safe_offset(self, size_bytes: int) -> int:
-        """Returns the offset before which the store's copy is no longer needed."""
+        """Returns the offset up to which the store can be trimmed."""
         own_replica = self._replica.config.controller.replica
         safe_offset = min(self._replica.store.durable_to, self._log.archived_to)
-        others = await self._log.store.archived()
-        behind = {
+        archived_offsets = await self._log.store.archived()
+        lagging_offsets = {
             replica: offset
-            for replica, offset in others.items()
+            for replica, offset in archived_offsets.items()
             if replica != own_replica and offset < safe_offset
         }
         if size_bytes <= MAX_RETAINED_BUDGETS * self._budget_bytes:
-            return min([safe_offset, *behind.values()])
-        if behind.keys() - self._lagging_replicas:
+            return min([safe_offset, *lagging_offsets.values()])
+        if lagging_offsets.keys() - self._lagging_replicas:
             _log.warning(
                 "compacting past replicas that have not archived the log",
-                extra={"replicas": sorted(behind)},
+                extra={"replicas": sorted(lagging_offsets)},
             )
-        self._lagging_replicas = frozenset(behind)
+        self._lagging_replicas = frozenset(lagging_offsets)
         return safe_offset

@@ -1,4 +1,4 @@
-"""Opens the event log that the configuration names, with its archive."""
+"""Opens the configured event log store and its archive."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 @contextlib.asynccontextmanager
 async def open_log(config: ControllerConfig) -> AsyncIterator[ArchivedLog]:
-    """Opens the configured log and archive. Raises what `open_store` raises."""
+    """Opens the configured store and archive as one log. Raises the same errors as `open_store`."""
     async with open_store(config) as store:
         max_gib = config.history.max_gib
         limit_bytes = int(max_gib * 1024**3) if max_gib is not None else None
@@ -47,9 +47,9 @@ async def open_log(config: ControllerConfig) -> AsyncIterator[ArchivedLog]:
 
 @contextlib.asynccontextmanager
 async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
-    """Yields the configured store. Without endpoints, starts an embedded etcd.
+    """Opens the configured store, starting an embedded etcd if etcd is selected without endpoints.
 
-    Raises `ConfigError`, also if the log has moved away from that store, and `LogError`.
+    Raises `LogError`, and `ConfigError` if the configuration is invalid or the log was moved to another store.
     """
     directory = config.controller.data_dir
     check_data_format(directory)
@@ -57,32 +57,32 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
         _make_private(directory)
         DATA_FORMAT.mark(directory)
     except OSError as error:
-        advice = "; make room on it" if error.errno == errno.ENOSPC else ""
+        advice = "; free up disk space" if error.errno == errno.ENOSPC else ""
         raise ConfigError(
-            f"controller.data_dir {directory} cannot be made: {error.strerror}{advice}"
+            f"failed to create controller.data_dir {directory}: {error.strerror}{advice}"
         ) from error
-    _refuse_moved(config)
+    _require_not_moved(config)
     async with contextlib.AsyncExitStack() as stack:
         log: StoredLog
         if config.log.kind == "sqlite":
             log = SqliteLog(directory / SQLITE_FILE, uuid.uuid4().hex)
         elif config.log.endpoints:
-            log = EtcdLog(_access(config.log), config.log.prefix)
+            log = EtcdLog(_build_etcd_access(config.log), config.log.prefix)
         else:
-            member = _member_of(config)
-            own = directory / (MEMBER_DIR if member else EMBEDDED_ETCD_DIR)
-            embedded = EmbeddedEtcd(config.log.etcd_binary, own, member)
+            member = _load_cluster_member(config)
+            etcd_directory = directory / (MEMBER_DIR if member else EMBEDDED_ETCD_DIR)
+            embedded = EmbeddedEtcd(config.log.etcd_binary, etcd_directory, member)
             await stack.enter_async_context(embedded)
-            log = EtcdLog(embedded.access, config.log.prefix, own_directory=own)
+            log = EtcdLog(embedded.access, config.log.prefix, own_directory=etcd_directory)
         stack.push_async_callback(log.close)
         yield log
 
 
 @contextlib.contextmanager
-def locked(data_dir: Path) -> Iterator[None]:
-    """Excludes a running controller, and other commands that change its data.
+def lock_data_dir(data_dir: Path) -> Iterator[None]:
+    """Locks the data directory, so that neither a controller nor another command can modify it.
 
-    Raises `StoreInUse`, `OSError`, and `ConfigError` for a directory of another format.
+    Raises `StoreInUse`, `OSError`, and `ConfigError` if the directory format is unsupported.
     """
     check_data_format(data_dir)
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -95,59 +95,65 @@ def locked(data_dir: Path) -> Iterator[None]:
         lock.unlock()
 
 
-def found_cluster(config: ControllerConfig) -> None:
-    """Makes this replica the first member of a new cluster, if its settings ask for one and it has none.
+def bootstrap_cluster(config: ControllerConfig) -> None:
+    """Creates the membership for a new etcd cluster if `log.member_address` is set and none exists yet.
 
     Raises `OSError`, `LogRequestRejected`.
     """
-    if config.log.member_address and membership_of(config) is None:
+    if config.log.member_address and read_membership(config) is None:
         Membership.of_new_cluster().write(config.controller.data_dir / MEMBER_DIR)
 
 
-def membership_of(config: ControllerConfig) -> Membership | None:
-    """Returns the cluster to which this replica belongs, or None. Raises `OSError`, `LogRequestRejected`."""
+def read_membership(config: ControllerConfig) -> Membership | None:
+    """Reads this replica's etcd cluster membership, if any. Raises `OSError`, `LogRequestRejected`."""
     directory = config.controller.data_dir / MEMBER_DIR
     try:
         return Membership.read(directory)
     except (ValueError, TypeError) as error:
-        raise LogRequestRejected(f"the membership in {directory} is unreadable: {error}") from error
+        raise LogRequestRejected(
+            f"failed to parse the etcd membership file in {directory}: {error}"
+        ) from error
 
 
-def _member_of(config: ControllerConfig) -> ClusterMember | None:
-    """Raises `ConfigError` if the settings name a cluster to which this replica does not belong."""
+def _load_cluster_member(config: ControllerConfig) -> ClusterMember | None:
+    """Returns the etcd member configuration, or None if clustering is not configured.
+
+    Raises `ConfigError` if clustering is configured but this replica has not joined a cluster.
+    """
     if not config.log.member_address:
         return None
-    membership = membership_of(config)
+    membership = read_membership(config)
     if membership is None:
         raise ConfigError(
-            f"log.member_address is set, but {config.controller.data_dir} belongs to no cluster. The first replica "
-            "begins one with `souverix-controller move-log` or `restore`, and the others `join` it"
+            f"log.member_address is set, but {config.controller.data_dir} is not a member of an etcd "
+            "cluster. Create the cluster on the first replica with `souverix-controller move-log` or "
+            "`restore`, then `join` the other replicas"
         )
     name, address = config.controller.replica, config.log.member_address
     return ClusterMember(name, address, member_bind_address(config), membership)
 
 
-def _refuse_moved(config: ControllerConfig) -> None:
-    """Raises `ConfigError` if the settings name a store from which the log has moved away."""
+def _require_not_moved(config: ControllerConfig) -> None:
+    """Raises `ConfigError` if a local store is configured although the log was moved to a shared etcd."""
     directory = config.controller.data_dir
     if not is_shared(config) and (moved := MovedLog.read(directory)) is not None:
         raise ConfigError(
-            f"the log has moved to {moved.prefix} in the etcd cluster {moved.target_identity}, but [log] names a store "
-            "on this host. Correct [log], or run `souverix-controller move-log` again if it was interrupted. To "
-            f"restore a backup into such a store, move {directory} away"
+            f"the log has moved to {moved.prefix} in etcd cluster {moved.target_identity}, but [log] "
+            "still points to a local store. Update [log], or rerun `souverix-controller move-log` if "
+            f"it was interrupted. To restore a backup into a local store, first move {directory} aside"
         )
 
 
 def check_log_settings(config: ControllerConfig) -> None:
-    """Loads what opening the log needs, and opens nothing. Raises `ConfigError`, `LogRequestRejected`."""
-    _refuse_moved(config)
+    """Validates the log configuration without opening the log. Raises `ConfigError`, `LogRequestRejected`."""
+    _require_not_moved(config)
     if config.log.kind == "sqlite":
         return
     if not config.log.endpoints:
-        _member_of(config)
+        _load_cluster_member(config)
         find_etcd(config.log.etcd_binary)
         return
-    access = _access(config.log)
+    access = _build_etcd_access(config.log)
     with as_log_errors():
         access.addresses()
         if access.tls is not None:
@@ -156,7 +162,7 @@ def check_log_settings(config: ControllerConfig) -> None:
 
 async def external_log_exists(settings: LogSection) -> bool:
     """Returns whether the etcd at `settings.endpoints` has a log at the prefix. Raises `ConfigError`, `LogError`."""
-    log = EtcdLog(_access(settings), settings.prefix)
+    log = EtcdLog(_build_etcd_access(settings), settings.prefix)
     try:
         return await log.exists()
     finally:
@@ -169,12 +175,12 @@ def _make_private(directory: Path) -> None:
     except PermissionError as error:
         if not directory.is_dir():
             raise
-        # A volume of a container can belong to root. The umask keeps the files in it private.
+        # A container volume may be owned by root. The umask still keeps the files in it private.
         fields = {"directory": str(directory), "error": error.strerror}
         _log.warning("data directory is readable by other users", extra=fields)
 
 
-def _access(settings: LogSection) -> EtcdAccess:
+def _build_etcd_access(settings: LogSection) -> EtcdAccess:
     section = settings.access
     tls = None
     if section.ca:
@@ -189,7 +195,7 @@ def _access(settings: LogSection) -> EtcdAccess:
             secret = Path(section.password_file).read_text().strip()
         except OSError as error:
             raise ConfigError(
-                f"log.access.password_file {section.password_file!r} cannot be read: {error.strerror}"
+                f"failed to read log.access.password_file {section.password_file!r}: {error.strerror}"
             ) from error
         password = EtcdPassword(section.user, secret)
     return EtcdAccess(settings.endpoints, tls, password, section.allow_lossy_versions)

@@ -1,18 +1,25 @@
 """Detects that the log was restored to an earlier state, and starts a new incarnation when it was.
 
-Invariant: a replica applies and appends only commits that continue the hash chain that it has applied. Nothing else
-reveals a restore. An etcd snapshot restore can keep the cluster ID, raise the revision and revive leases, and another
-replica can have extended the log to its former length.
+Invariant: a replica applies and appends only commits that extend the hash chain that it has already applied. The hash
+chain is the only reliable signal. An etcd snapshot restore can keep the cluster ID, raise the revision and revive
+leases, and another replica may have extended the log to its former length.
 
-- At startup, the log is compared with the witness: a local file with the last applied head.
-- A running replica compares every head that it reads. On a mismatch, it persists the witness and restarts in process.
+- At startup, the log is compared with the witness, a local file that contains the last applied head.
+- A running replica checks every head that it reads. On a mismatch, it persists the witness and restarts in process.
 - Every append is conditional on the applied head.
 
-A restore that loses an election but no commit also needs a new incarnation, because agents reject a lower fencing token
-within one incarnation. The winner of that election detects it, by the token in its witness.
+Example: a replica in incarnation 1 has applied 100 commits, and etcd is restored to commit 80. Peers may already have
+the events from the 20 lost commits. Reusing their sequence numbers would fork the event streams, so the replica
+continues in incarnation 2.
 
-Replicas can disagree. One that was down since before the snapshot notices nothing, and may become leader, so the others
-announce the new incarnation in etcd. One that notices the restore late adopts the incarnation that it finds in the log.
+A restore that loses an election but no commits also needs a new incarnation, because agents reject a lower fencing
+token within one incarnation. The winner of the lost election detects this from the token in its witness.
+
+Not every replica notices a restore. A replica that has been down since before the snapshot sees no mismatch and may
+become the leader, so the others announce the new incarnation in etcd. A replica that notices the restore late adopts
+the incarnation in the log.
+
+This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -42,17 +49,17 @@ from controller.eventlog.witness import (
 from federation.state.state import FederationState
 from souverix.trust.durable_files import write_durably
 
-#: Interval in seconds between two stores of the witness. Each costs an fsync, and a log that was set back has usually
-#: lost more than a second.
+#: Interval between witness updates. Each update costs an fsync, and a restore usually loses more than one second of
+#: commits.
 WITNESS_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
 
-#: In the data directory of every replica that has run.
+#: This file exists in the data directory of every replica that has ever started.
 WITNESS_FILE = "witness.json"
 
 
-def witness_in(directory: Path) -> WitnessFile:
+def get_witness_file(directory: Path) -> WitnessFile:
     """Returns the witness file in a replica's data directory."""
     return WitnessFile(directory / WITNESS_FILE)
 
@@ -60,23 +67,24 @@ def witness_in(directory: Path) -> WitnessFile:
 async def open_and_check(
     witness: Witness | None, log: Log, config: ControllerConfig
 ) -> tuple[Head, Continuity]:
-    """Opens the log, and compares it with the witness. Raises `LogError`.
+    """Opens the log and compares it with the witness. Raises `LogError`.
 
-    Only a parent can refill a log: a child holds just what concerns its own subtree. So the root raises `LogLost`
-    rather than begin again with an empty fleet, in which revoked certificates work.
+    Only a parent can repopulate a lost log, because a child stores only the events that affect its subtree. A root
+    controller therefore raises `LogLost` instead of starting with an empty log, which would make revoked certificates
+    valid again.
     """
     data_dir = config.controller.data_dir
     if (
         witness is not None
         and is_shared(config)
         and config.log.abandon != witness.log_id
-        and (left := find_local_logs(data_dir))
+        and (local_stores := find_local_logs(data_dir))
         and await is_lost(witness, log)
     ):
         raise LogLost(
-            f"[log] names an etcd that does not have the log {witness.log_id}, and {data_dir / left[0]} is still "
-            f"there. Run `souverix-controller move-log`. To give that log up, start with --abandon-log "
-            f"{witness.log_id}"
+            f"the etcd cluster configured in [log] does not contain log {witness.log_id}, but the "
+            f"local store {data_dir / local_stores[0]} still exists. Run `souverix-controller move-log` to "
+            f"migrate it. To discard the log instead, start with --abandon-log {witness.log_id}"
         )
     if (
         witness is not None
@@ -85,28 +93,29 @@ async def open_and_check(
         and await is_lost(witness, log)
     ):
         raise LogLost(
-            f"this replica knows the log {witness.log_id} with {witness.head.next_offset} commits, but its store has "
-            "no log or another one, and there is no parent to refill it. Correct [log] in the configuration, or bring "
-            "the store back, or restore a backup with `souverix-controller restore`. To give that log up, with its "
-            f"nodes, roles and revocations, start with --abandon-log {witness.log_id}, or set log.abandon to that id"
+            f"log {witness.log_id} with {witness.head.next_offset} commits is missing from the "
+            "configured store, and there is no parent controller to recover it from. Correct [log] "
+            "in the configuration, recover the store, or restore a backup with `souverix-controller "
+            "restore`. To discard the log, including its nodes, roles and revocations, start with "
+            f"--abandon-log {witness.log_id} or set log.abandon to that ID"
         )
     head = await log.open(os.urandom(16))
     return head, Continuity.SAME if witness is None else await check_continuity(witness, log)
 
 
 class ContinuityGuard:
-    """Verifies that the stored log continues what one replica has applied."""
+    """Verifies that the stored log still contains every commit that this replica has applied."""
 
     def __init__(self, config: ControllerConfig, log: Log, state: FederationState) -> None:
         #: The head after the last applied commit. The replica advances it.
         self.applied = Head(0, EMPTY_HASH, b"")
-        #: The token of this replica's latest leadership since the last restore, or 0. The replica raises it.
+        #: This replica's most recent fencing token since the last restore, or 0. The replica updates it.
         self.fencing_token = 0
         self.incarnation_file = IncarnationFile(config.controller.data_dir)
         self._config = config
         self._log = log
         self._state = state
-        self._witness = witness_in(config.controller.data_dir)
+        self._witness = get_witness_file(config.controller.data_dir)
         store = log.store if isinstance(log, ArchivedLog) else log
         self._etcd = store if isinstance(store, EtcdLog) else None
         self._persisted: Witness | None = None
@@ -126,35 +135,45 @@ class ContinuityGuard:
         return continuity
 
     async def choose_incarnation(self, continuity: Continuity) -> int:
-        """Returns the incarnation to write under, once the log is replayed. Raises `LogError`, `OSError`.
+        """Returns the incarnation for new events. Call this after replay. Raises `LogError`, `OSError`.
 
-        After a restore this is a new one, so that no sequence number stands for two events.
+        A restore requires a new incarnation, so that sequence numbers are never reused.
         """
-        stored = await asyncio.to_thread(self.incarnation_file.load)
-        in_log = self._state.own_incarnation()
-        # A later incarnation in a rewound log started after the restore, because this replica has applied the history
-        # that both logs share. In another store, only an announcement proves that.
-        adopted = (
-            await self.announced_incarnation() if continuity is Continuity.OTHER_LOG else in_log
+        file_incarnation = await asyncio.to_thread(self.incarnation_file.load)
+        log_incarnation = self._state.own_incarnation()
+        # If a rolled-back log contains a later incarnation, it must have started after the restore, because this
+        # replica has applied all of the shared history. For a different store, only an announcement proves this.
+        adopted_incarnation = (
+            await self.announced_incarnation()
+            if continuity is Continuity.OTHER_LOG
+            else log_incarnation
         )
-        needs_new = continuity is not Continuity.SAME and not 0 < stored < adopted
-        chosen = max(stored, in_log, adopted) + (1 if needs_new else 0)
-        await asyncio.to_thread(self.incarnation_file.advance, chosen, required=needs_new)
+        needs_new_incarnation = (
+            continuity is not Continuity.SAME and not 0 < file_incarnation < adopted_incarnation
+        )
+        incarnation = max(file_incarnation, log_incarnation, adopted_incarnation) + (
+            1 if needs_new_incarnation else 0
+        )
+        await asyncio.to_thread(
+            self.incarnation_file.advance, incarnation, required=needs_new_incarnation
+        )
         if continuity is not Continuity.SAME:
-            await self._update_witness()  # Otherwise a restart would count the same restore again.
-        if chosen > in_log and self._etcd is not None:
-            await self._etcd.replicas.announce_incarnation(chosen)
-        return chosen
+            # Otherwise a restart would detect the same restore again.
+            await self._update_witness()
+        if incarnation > log_incarnation and self._etcd is not None:
+            await self._etcd.replicas.announce_incarnation(incarnation)
+        return incarnation
 
     async def announced_incarnation(self) -> int:
         """Returns the highest incarnation that any replica has chosen after a restore, or 0. Raises `LogError`."""
         return await self._etcd.replicas.announced_incarnation() if self._etcd else 0
 
     async def check_fencing_token(self) -> None:
-        """Ends `run` if a restore has lost this replica's latest election. Raises `LogError`."""
+        """Stops `run` if a restore has undone this replica's latest election. Raises `LogError`."""
         if await self._is_election_lost(self.fencing_token):
             self._mismatch = (
-                f"the store has lost the election with fencing token {self.fencing_token}"
+                "the store was restored to a state before the election with fencing token "
+                f"{self.fencing_token}"
             )
             self._mismatch_found.set()
 
@@ -162,33 +181,33 @@ class ContinuityGuard:
         return token > 0 and self._etcd is not None and await self._etcd.token_floor() < token
 
     async def read_head(self) -> Head:
-        """Returns the stored head, which continues the applied one.
+        """Reads the stored head and verifies that it extends the applied head.
 
-        Raises `LogReplaced` if it does not, which also ends `run`, and the other subclasses of `LogError`.
+        On a mismatch, raises `LogReplaced` and stops `run`. Can also raise other subclasses of `LogError`.
         """
         # The read is linearizable, so it includes everything that was applied before it started.
-        applied = self.applied
+        applied_head = self.applied
         try:
             head = await self._log.head()
         except LogReplaced as error:
             self._mismatch = str(error)
         else:
-            if head == self.applied or await contains_history(self._log, head, applied):
+            if head == self.applied or await contains_history(self._log, head, applied_head):
                 return head
             self._mismatch = (
-                f"the stored log ({head.next_offset} commits) does not continue the "
-                f"{applied.next_offset} commits that this replica has applied"
+                f"the stored log ({head.next_offset} commits) does not match the "
+                f"{applied_head.next_offset} commits that this replica has applied"
             )
         self._mismatch_found.set()
         raise LogReplaced(self._mismatch)
 
     async def run(self) -> None:
-        """Keeps the witness current. After a mismatch, persists it a last time and raises `LogReplaced`."""
-        is_last = False
-        while not is_last:
+        """Updates the witness periodically. On a mismatch, persists it one last time and raises `LogReplaced`."""
+        has_mismatch = False
+        while not has_mismatch:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WITNESS_INTERVAL_S):
-                    is_last = await self._mismatch_found.wait()
+                    has_mismatch = await self._mismatch_found.wait()
             await self._update_witness()
         raise LogReplaced(self._mismatch)
 
@@ -226,9 +245,9 @@ class IncarnationFile:
         return incarnation
 
     def advance(self, incarnation: int, *, required: bool = True) -> None:
-        """Stores the incarnation atomically, unless the file holds the same or a later one.
+        """Stores the incarnation atomically, unless the file already contains the same or a later one.
 
-        With `required=False`, a failure is only logged. This is safe when the log holds the same incarnation.
+        With `required=False`, a failure is only logged. This is safe if the log already records the incarnation.
         """
         try:
             with self._lock:

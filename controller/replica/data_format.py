@@ -1,4 +1,4 @@
-"""The format of `controller.data_dir`. Every command checks it before it writes there."""
+"""The on-disk format of `controller.data_dir`, which every command checks before writing to the directory."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ def check_data_format(data_dir: Path) -> None:
         raise ConfigError(f"controller.data_dir {error}") from error
     except OSError as error:
         raise ConfigError(
-            f"controller.data_dir {data_dir} cannot be read: {error.strerror}"
+            f"failed to read controller.data_dir {data_dir}: {error.strerror}"
         ) from error

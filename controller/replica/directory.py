@@ -1,4 +1,4 @@
-"""The replicas of this controller, and their addresses. Each one registers beside the log that they share."""
+"""The registry of this controller's replicas and their addresses, stored in the shared etcd."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from souverix.v1 import replica_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Pause in seconds before a replica tries again to register.
+#: Delay before retrying a failed registration.
 RETRY_S = 5.0
 
 
 class ReplicaDirectory:
-    """The directory, as one replica sees it. A log in SQLite has only this replica."""
+    """Registers this replica and looks up the others. With SQLite, the local replica is the only one."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         config, log = replica.config, replica.log
         store = log.store if isinstance(log, ArchivedLog) else log
-        #: None with SQLite.
+        #: None if the log is stored in SQLite.
         self.etcd = store.replicas if isinstance(store, EtcdLog) else None
         #: This replica's record.
         self.own = replica_pb2.Replica(
@@ -42,36 +42,38 @@ class ReplicaDirectory:
         )
 
     async def read(self) -> dict[str, replica_pb2.Replica]:
-        """Returns the replicas, by id and in its order. Raises `LogError`."""
+        """Returns all replicas, keyed and sorted by ID. Raises `LogError`."""
         records = await self.etcd.records(MAX_REPLICAS) if self.etcd is not None else []
         others = [
-            each for each in map(replica_pb2.Replica.FromString, records) if each.id != self.own.id
+            replica
+            for replica in map(replica_pb2.Replica.FromString, records)
+            if replica.id != self.own.id
         ]
-        replicas = sorted([self.own, *others[: MAX_REPLICAS - 1]], key=lambda each: each.id)
-        return {each.id: each for each in replicas}
+        replicas = sorted([self.own, *others[: MAX_REPLICAS - 1]], key=lambda replica: replica.id)
+        return {replica.id: replica for replica in replicas}
 
     async def live_replicas(self) -> set[str]:
         """Returns the IDs of the replicas that are up, including this one. Raises `LogError`."""
-        leased = await self.etcd.alive(MAX_REPLICAS) if self.etcd is not None else set()
-        return leased | {self.own.id}
+        live_ids = await self.etcd.alive(MAX_REPLICAS) if self.etcd is not None else set()
+        return live_ids | {self.own.id}
 
     async def addresses(self) -> replica_pb2.ReplicaAddresses:
         """Returns the addresses of all replicas. Raises `LogError`."""
         replicas = (await self.read()).values()
         return replica_pb2.ReplicaAddresses(
-            controllers=_distinct([each.address for each in replicas]),
-            enrollment=_distinct([each.enrollment_address for each in replicas]),
+            controllers=_distinct([replica.address for replica in replicas]),
+            enrollment=_distinct([replica.enrollment_address for replica in replicas]),
         )
 
     async def run(self) -> None:
-        """Registers this replica once its log is read, and holds its liveness lease until cancelled."""
+        """Registers this replica after log replay, and renews its liveness lease until cancelled."""
         await self._replica.replayed()
         logged_error = ""
         config = self._replica.config
         while self.etcd is not None:
             if not self.own.address:
                 self.own.local_address = await asyncio.to_thread(
-                    _local_address, config.log.endpoints, config.listen.address
+                    _detect_local_address, config.log.endpoints, config.listen.address
                 )
             try:
                 await self.etcd.put(self.own.id, self.own.SerializeToString())
@@ -84,11 +86,11 @@ class ReplicaDirectory:
                 await asyncio.sleep(RETRY_S)
 
 
-def _local_address(endpoints: Sequence[str], listen_address: str) -> str:
-    """Returns where others in the network of etcd reach a listener on all addresses; empty if unknown. Blocks."""
+def _detect_local_address(endpoints: Sequence[str], listen_address: str) -> str:
+    """Returns this host's address on the route to etcd, with the port of `listen_address`, or "" if unknown. Blocks."""
     for endpoint, family in product(endpoints, (socket.AF_INET, socket.AF_INET6)):
         with suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(split(endpoint.rpartition("://")[2]))  # This only chooses the route.
+            probe.connect(split(endpoint.rpartition("://")[2]))  # Selects a route, sends nothing.
             return address_of(probe.getsockname()[0], split(listen_address)[1])
     return ""
 

@@ -1,6 +1,6 @@
-"""Tracks how far writes are durable beyond this controller, for each ancestor domain.
+"""Tracks which events each ancestor domain has acknowledged as durable.
 
-Every sync session rebuilds this information, so it is not stored.
+This state is kept only in memory, because every sync session rebuilds it.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from federation.events.identifiers import StreamId
 
-Position = tuple[StreamId, int]
+EventPosition = tuple[StreamId, int]
 
 
-class Durability:
+class DurabilityTracker:
     """For each ancestor domain, the highest sequence number of each stream that is known to be durable there."""
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class Durability:
         self._changed = asyncio.Condition()
 
     async def advance(self, domain: str, positions: Mapping[StreamId, int]) -> None:
-        """Records an acknowledgement, and wakes the writes that wait for it."""
+        """Records an acknowledgement from `domain`, and wakes any writes that are waiting for it."""
         vector = self._vectors.setdefault(domain, {})
         for stream, sequence in positions.items():
             if vector.get(stream, 0) < sequence:
@@ -30,25 +30,29 @@ class Durability:
             self._changed.notify_all()
 
     def vectors(self) -> Mapping[str, Mapping[StreamId, int]]:
-        """All known sequence numbers, by domain."""
+        """Returns the durable sequence numbers, keyed by domain and stream."""
         return self._vectors
 
     def reached(self, domain: str, stream: StreamId) -> int:
-        """Returns the sequence number up to which a stream is known to be durable at a domain; 0 if none is known."""
+        """Returns the highest sequence number of `stream` that is known to be durable at `domain`, or 0."""
         return self._vectors.get(domain, {}).get(stream, 0)
 
     def domains_holding(
-        self, positions: Iterable[Position], candidates: Sequence[str]
+        self, positions: Iterable[EventPosition], candidates: Sequence[str]
     ) -> list[str]:
-        """Returns those candidates at which all positions are durable."""
-        wanted = list(positions)
-        return [d for d in candidates if all(self.reached(d, stream) >= n for stream, n in wanted)]
+        """Returns the domains among `candidates` at which all `positions` are durable."""
+        required = list(positions)
+        return [
+            domain
+            for domain in candidates
+            if all(self.reached(domain, stream) >= sequence for stream, sequence in required)
+        ]
 
-    async def wait(self, domain: str, positions: Sequence[Position], timeout_s: float) -> bool:
-        """Waits until all positions are durable at the domain. Returns False if the time passes first."""
+    async def wait(self, domain: str, positions: Sequence[EventPosition], timeout_s: float) -> bool:
+        """Waits until all `positions` are durable at `domain`. Returns False on timeout."""
 
         def is_reached() -> bool:
-            return all(self.reached(domain, stream) >= n for stream, n in positions)
+            return all(self.reached(domain, stream) >= sequence for stream, sequence in positions)
 
         if is_reached():
             return True

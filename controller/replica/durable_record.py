@@ -1,4 +1,4 @@
-"""A small record beside the log that survives a fail-over, such as the position of an export."""
+"""A small metadata record, such as an export cursor, that is stored outside the log and survives failover."""
 
 from __future__ import annotations
 
@@ -13,32 +13,34 @@ _log = logging.getLogger(__name__)
 
 
 class DurableRecord:
-    """One record, for one leadership."""
+    """A handle to one metadata record, valid for a single leadership term."""
 
     def __init__(self, log: Log, journal: Journal, name: str) -> None:
         self._log = log
         self._leadership = Leadership(journal.fencing_token)
         self._name = name
         self._logged_error = ""
-        #: What the store is known to have.
+        #: The last value that is known to have been stored.
         self._stored: bytes | None = None
 
     async def load(self) -> bytes:
-        """Returns the record; empty if there is none. Raises `LogUnavailable`."""
+        """Returns the record, or empty bytes if it does not exist. Raises `LogUnavailable`."""
         return await self._log.get_record(self._name)
 
     async def store(self, record: bytes) -> None:
-        """Replaces the record. If the store takes no writes, this is only logged, because alerts about a full disk must
-        leave the controller all the same. The next leader then finds the earlier record.
+        """Replaces the record on a best-effort basis.
+
+        Write failures are only logged, because alerts about a full disk must still be sent. After a failure, the next
+        leader reads the previous value.
         """
         if record == self._stored:
-            return  # etcd would keep each copy until its history is compacted.
+            return  # etcd would retain every identical revision until compaction.
         self._stored = None
         try:
             await self._log.put_record(self._leadership, self._name, record)
             self._stored, self._logged_error = record, ""
         except Fenced:
-            # The caller runs as part of the leadership, and is about to be cancelled.
+            # The caller is a leader task and is about to be cancelled.
             await asyncio.Event().wait()
         except (LogUnavailable, LogRequestRejected) as error:
             if str(error) != self._logged_error:

@@ -1,4 +1,4 @@
-"""Creates the signed genesis of a federation. The root key stays with the operator."""
+"""Creates a federation's signed genesis record. Only the operator has the root key."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
 
 
-def make_genesis(
+def create_genesis(
     root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str
 ) -> facts_pb2.Genesis:
-    """Returns a genesis, signed by `root`, in which `controller` serves the root domain with `key`."""
+    """Returns a genesis record, signed by `root`, that assigns the root domain to `controller` with signing `key`."""
     genesis = facts_pb2.Genesis(
         domain=domain,
         authority=authority_pb2.AuthorityRecord(

@@ -1,9 +1,12 @@
-"""The only writer of a controller's log while this replica is leader. It commits requests in groups.
+"""The journal: the leader's single log writer, which batches requests using group commit.
 
-While one append is in flight, new requests gather for the next commit; there is no timer. A request is a function that
-reads and drafts through a `Proposal`. It runs between appends, so it sees all committed events and the earlier drafts
-of the same commit. No request is answered before its commit is durable. This includes refusals, because they may rest
-on drafts of that commit.
+While an append is in flight, new requests queue up for the next commit. There is no batching timer. A request is a
+function that reads state and drafts events through a `Proposal`. It runs between appends, so it sees all committed
+events and the earlier drafts in its batch.
+
+Invariant: no response depends on an event that is not yet durable. This includes errors. For example, if two requests
+in a batch create the same node, the second fails because of the first request's draft. Its error is withheld until the
+batch commits, because the node would not exist if the append failed.
 """
 
 from __future__ import annotations
@@ -47,39 +50,39 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: Maximum number of requests that wait for the next commit. At 2,500 writes a second, this is more than a second of
-#: work. Beyond that, an immediate refusal serves the caller better.
-MAX_WAITING = 4096
+#: Maximum number of queued requests. At 2,500 writes per second, this is more than a second of work, beyond which it is
+#: better to fail fast.
+MAX_QUEUED_REQUESTS = 4096
 
-#: Maximum number of requests in one commit, so that its work takes far less time than the lease's renewal interval.
+#: Maximum batch size, chosen so that processing a batch takes much less time than the lease renewal interval.
 MAX_REQUESTS_PER_COMMIT = 1024
 
-#: A request that would make the commit larger than this waits for the next one. The last sixteenth is a reserve,
-#: because sizes are estimates.
+#: A request that would grow the commit beyond this size is deferred to the next commit. Sizes are estimates, so 1/16 is
+#: left as headroom.
 MAX_PROPOSED_BYTES = MAX_COMMIT_BYTES - MAX_COMMIT_BYTES // 16
 
 
-#: Number of event-loop iterations without a new request after which no more requests are expected. The server accepts a
-#: call every few iterations, which take some ten microseconds each. After a commit of a single request, the second
-#: value applies: the journal then waits only for calls that have already arrived.
+#: A batch is closed after this many event loop iterations without a new request. Under load, the server accepts an RPC
+#: every few iterations, and an iteration takes about 10 microseconds. The second value applies if the previous batch
+#: had a single request, so that the journal waits only for RPCs that have already arrived.
 IDLE_ITERATIONS = 24
-IDLE_ITERATIONS_ALONE = 2
+SINGLE_WRITER_IDLE_ITERATIONS = 2
 
-#: Maximum time in seconds that a commit is delayed while calls keep arriving. This is the time of a few appends, and
-#: enough for some dozens of clients to get their answer and call again. The delay pays off because signatures and the
-#: round trip to the log are needed once per commit.
-MAX_ARRIVALS_S = 0.008
+#: Maximum time that a commit is delayed while requests keep arriving. It equals a few appends, and lets a few dozen
+#: clients receive a response and send their next request. The delay pays off because signing and the round trip to the
+#: store happen once per commit.
+MAX_BATCH_DELAY_S = 0.008
 
 
-#: Time in seconds after which other tasks run while requests are drafted.
-SLICE_S = 0.001
+#: How long drafting may run before it yields to the event loop.
+TIME_SLICE_S = 0.001
 
 
 class RebuildRequired(Exception):
-    """A fact invalidates something that is already in effect here, or ends this controller's own streams.
+    """The replica must restart, because applied events became invalid or its own incarnation has ended.
 
-    `known_invalidations` holds the invalidations that the next replay must know from its beginning; None if the state
-    is still valid. `own` is true if the latest events of this controller itself may be void.
+    `known_invalidations` must be preloaded for the next replay, and is None if the state is still valid. `own` is true
+    if this controller's own latest events may be invalid.
     """
 
     def __init__(
@@ -90,8 +93,8 @@ class RebuildRequired(Exception):
         self.own = own
 
 
-class Committed(NamedTuple, Generic[T]):
-    """The return value of a request, and the offset of the commit that holds its events (None: it has no events)."""
+class CommitResult(NamedTuple, Generic[T]):
+    """A request's return value, and the offset of its commit (None if the request wrote no events)."""
 
     value: T
     offset: int | None
@@ -100,7 +103,7 @@ class Committed(NamedTuple, Generic[T]):
 @dataclass(slots=True)
 class _Request:
     decide: Callable[[Proposal], Any]
-    done: asyncio.Future[Committed[Any]]
+    done: asyncio.Future[CommitResult[Any]]
     trace: str = ""
 
 
@@ -109,18 +112,18 @@ class _Result:
     waiting: _Request
     value: Any = None
     drafted: bool = False
-    #: The request was refused, for reasons that may rest on drafts of the same commit.
+    #: The error that the request raised. It may depend on other drafts in the same batch.
     refusal: Exception | None = None
 
 
 class Journal:
-    """Appends proposals to the log under one leadership, and applies them to the state.
+    """Appends proposals to the log during one leadership term, and applies them to the state.
 
-    `on_applied` is called after each commit, before any caller is answered. It gets the changes, the commit and the
-    commit's size in bytes. If it returns an exception, the journal ends. Callers are still answered first, unless their
-    writes may be void.
+    `on_applied` is called after each commit and before any response is sent, with the applied changes, the commit, and
+    its size in bytes. If it returns an exception, the journal closes. Callers still get their results first, unless
+    their writes may be invalid.
 
-    `parent_ms` returns the time of the parent's clock; None if it is not linked.
+    `parent_ms` returns the parent controller's clock time, or None if the parent is disconnected.
     """
 
     def __init__(
@@ -153,47 +156,49 @@ class Journal:
         self._in_flight: list[_Result] = []
         self._last_batch_size = 0
         self._closed: JournalError | None = None
-        #: Done when the journal can no longer write; holds the reason. An exception means a fault of this process,
-        #: whose state is then unreliable.
+        #: Resolves with the reason when the journal closes. If it holds an exception instead, the in-memory state can
+        #: no longer be trusted.
         self.failed: asyncio.Future[JournalError] = self._loop.create_future()
         self._task = asyncio.create_task(self._run(), name="journal")
 
     @property
     def fencing_token(self) -> int:
-        """The fencing token of the leadership under which every append is made."""
+        """The fencing token that this journal passes with every append."""
         return self._leadership.token
 
     @property
     def waiting(self) -> int:
-        """Number of requests that wait for the next commit."""
+        """The number of requests queued for the next commit."""
         return len(self._waiting)
 
-    async def submit(self, decide: Callable[[Proposal], T], trace: str = "") -> Committed[T]:
-        """Runs `decide` on the next proposal, and returns once its commit is durable and applied.
+    async def submit(self, decide: Callable[[Proposal], T], trace: str = "") -> CommitResult[T]:
+        """Runs `decide` on the next proposal, and returns once the commit is durable and applied.
 
-        An exception from `decide` is raised here, and its drafts are dropped. `decide` runs again if its drafts no
-        longer fit into the commit. The commit's span is part of `trace` or linked to it. Raises `JournalClosed`,
-        `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
+        If `decide` raises an exception, its drafts are discarded and the exception propagates to the caller. If its
+        drafts do not fit in the commit, it runs again for the next one. The commit's span is added or linked to
+        `trace`. Raises `JournalClosed`, `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
         """
         if self._closed is not None:
             raise self._closed
-        if len(self._waiting) >= MAX_WAITING:
-            raise JournalOverloaded(f"{MAX_WAITING} writes are queued already; retry later")
-        done: asyncio.Future[Committed[T]] = self._loop.create_future()
+        if len(self._waiting) >= MAX_QUEUED_REQUESTS:
+            raise JournalOverloaded(
+                f"too many queued writes (limit {MAX_QUEUED_REQUESTS}); retry later"
+            )
+        done: asyncio.Future[CommitResult[T]] = self._loop.create_future()
         self._waiting.append(_Request(decide, done, trace))
         self._wake.set()
         return await done
 
     def give_up(self, rebuild: RebuildRequired) -> JournalClosed:
-        """Stops writing, because a new replica replaces this one in the process. Returns the error for callers."""
+        """Closes the journal so that the replica can restart in process. Returns the error to raise to callers."""
         if not self.failed.done():
             self.failed.set_exception(rebuild)
-        closed = JournalClosed("this replica is rebuilding its state from the log")
-        self._fail(closed)
-        return closed
+        error = JournalClosed("this replica is rebuilding its state from the log")
+        self._fail(error)
+        return error
 
     async def close(self) -> None:
-        """Stops writing. Refuses the requests that still wait."""
+        """Stops writing and fails all queued requests."""
         self._fail(JournalClosed("this replica is no longer the leader"))
         await cancel_and_wait(self._task)
 
@@ -215,27 +220,26 @@ class Journal:
         finally:
             self._refuse_in_flight(
                 WriteOutcomeUnknown(
-                    "this replica lost leadership before the log answered; repeat the write with the same "
-                    "request_id"
+                    "this replica lost leadership before the write was confirmed; retry with the "
+                    "same request_id"
                 )
             )
-            # The task also ends if a call to the log is cancelled.
+            # The task also exits if a log operation is cancelled.
             self._fail(JournalClosed("the journal was interrupted"))
 
     async def _wait_for_arrivals(self) -> None:
-        """Waits until calls that are already on the sockets have joined the next commit. There is no timer, so a single
-        writer is not delayed.
+        """Yields to the event loop so that RPCs that have already been received can join the next batch.
 
-        Without this, a busy event loop comes back to the journal after every second call. The journal would then
-        commit, sign and wait for the disk for two writes at a time.
+        No timer is used, so a lone writer is not delayed. Without this step, a busy event loop would resume the journal
+        after every second RPC, and each signature and fsync would cover only two writes.
         """
-        idle_limit = IDLE_ITERATIONS if self._last_batch_size > 1 else IDLE_ITERATIONS_ALONE
+        idle_limit = IDLE_ITERATIONS if self._last_batch_size > 1 else SINGLE_WRITER_IDLE_ITERATIONS
         idle_iterations = 0
-        deadline_s = self._loop.time() + MAX_ARRIVALS_S
+        deadline_s = self._loop.time() + MAX_BATCH_DELAY_S
         while self._loop.time() < deadline_s:
-            waiting = len(self._waiting)
+            queue_length = len(self._waiting)
             await asyncio.sleep(0)
-            idle_iterations = idle_iterations + 1 if len(self._waiting) == waiting else 0
+            idle_iterations = idle_iterations + 1 if len(self._waiting) == queue_length else 0
             if idle_iterations == idle_limit or len(self._waiting) >= MAX_REQUESTS_PER_COMMIT:
                 return
 
@@ -265,17 +269,19 @@ class Journal:
             self._refuse_in_flight(error)
             return
         except (Fenced, HeadMoved, LogRequestRejected) as error:
-            closed = JournalClosed(f"the leadership is lost, and nothing was written: {error}")
-            self._refuse_in_flight(closed)
-            self._fail(closed)
+            closed_error = JournalClosed(
+                f"nothing was written because this replica is no longer the leader: {error}"
+            )
+            self._refuse_in_flight(closed_error)
+            self._fail(closed_error)
             return
         except LogError as error:
             self._refuse_in_flight(
                 WriteOutcomeUnknown(
-                    f"the log did not confirm the write ({error}); repeat it with the same request_id"
+                    f"the event log did not confirm the write ({error}); retry with the same request_id"
                 )
             )
-            self._fail(JournalClosed(f"the leadership is released: {error}"))
+            self._fail(JournalClosed(f"this replica stepped down as leader: {error}"))
             return
         applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
         rebuild = self._on_applied(applied, built.commit, len(built.data))
@@ -285,16 +291,17 @@ class Journal:
             raise rebuild
 
     async def _gather(self, proposal: Proposal) -> None:
-        """Runs waiting requests on the proposal until it is full. Requests that need no commit are answered at once.
+        """Runs queued requests until the proposal is full. Requests that do not depend on it complete immediately.
 
-        Other tasks run in between, so that a large commit does not delay them. The state does not change meanwhile.
+        Yields to the event loop periodically, so that a large batch does not starve other tasks. The state cannot
+        change in the meantime.
         """
         results = self._in_flight
-        slice_end_s = self._loop.time() + SLICE_S
+        slice_end_s = self._loop.time() + TIME_SLICE_S
         for _ in range(min(len(self._waiting), MAX_REQUESTS_PER_COMMIT)):
             if self._loop.time() > slice_end_s:
                 await asyncio.sleep(0)
-                slice_end_s = self._loop.time() + SLICE_S
+                slice_end_s = self._loop.time() + TIME_SLICE_S
             if proposal.full or not self._waiting:
                 break
             request = self._waiting.popleft()
@@ -307,37 +314,40 @@ class Journal:
             except Exception as error:  # noqa: BLE001 whatever a request raises belongs to its caller
                 proposal.revert(mark)
                 if is_first:
-                    _refuse(request, error)
+                    _reject_request(request, error)
                 else:
                     results.append(_Result(request, refusal=error))
                 continue
-            drafted = proposal.mark() != mark
-            if drafted and proposal.size > MAX_PROPOSED_BYTES:
+            has_drafts = proposal.mark() != mark
+            if has_drafts and proposal.size > MAX_PROPOSED_BYTES:
                 size = proposal.size
                 proposal.revert(mark)
                 if not is_first:
                     self._waiting.appendleft(request)
                     break
-                _refuse(
-                    request, CommitTooLarge(f"{size} bytes exceed one commit; split the request")
+                _reject_request(
+                    request,
+                    CommitTooLarge(
+                        f"the request is too large for one commit ({size} bytes); split it into smaller requests"
+                    ),
                 )
-            elif is_first and not drafted:
-                _answer(request, Committed(value, None))
+            elif is_first and not has_drafts:
+                _complete_request(request, CommitResult(value, None))
             else:
-                results.append(_Result(request, value, drafted))
+                results.append(_Result(request, value, has_drafts))
 
     def _answer_in_flight(self, offset: int | None) -> None:
         for result in self._in_flight:
             if result.refusal is not None:
-                _refuse(result.waiting, result.refusal)
+                _reject_request(result.waiting, result.refusal)
             else:
                 commit_offset = offset if result.drafted else None
-                _answer(result.waiting, Committed(result.value, commit_offset))
+                _complete_request(result.waiting, CommitResult(result.value, commit_offset))
         self._in_flight = []
 
     def _refuse_in_flight(self, error: Exception) -> None:
         for result in self._in_flight:
-            _refuse(result.waiting, error)
+            _reject_request(result.waiting, error)
         self._in_flight = []
 
     def _fail(self, error: JournalError) -> None:
@@ -345,17 +355,17 @@ class Journal:
             self._closed = error
             self._wake.set()
         for request in self._waiting:
-            _refuse(request, error)
+            _reject_request(request, error)
         self._waiting.clear()
         if not self.failed.done():
             self.failed.set_result(error)
 
 
-def _answer(request: _Request, committed: Committed[Any]) -> None:
+def _complete_request(request: _Request, committed: CommitResult[Any]) -> None:
     if not request.done.done():
         request.done.set_result(committed)
 
 
-def _refuse(request: _Request, error: Exception) -> None:
+def _reject_request(request: _Request, error: Exception) -> None:
     if not request.done.done():
         request.done.set_exception(error)

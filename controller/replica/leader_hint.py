@@ -1,4 +1,4 @@
-"""Tells callers of a standby where the leader is."""
+"""Looks up the leader's address, so that a standby can redirect clients."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Log
 
-#: How long the answer is cached, in seconds. Agents that lost their leader all ask at once.
-CACHE_S = 1.0
+#: How long the lookup is cached. After a failover, all agents ask at the same time.
+CACHE_TTL_S = 1.0
 
 
-def candidate_of(config: ControllerConfig) -> str:
-    """Returns how a replica appears in elections: "replica@address"."""
+def candidate_name(config: ControllerConfig) -> str:
+    """Returns this replica's name in leader elections: "replica@address"."""
     listen = config.listen
     return f"{config.controller.replica}@{listen.advertised(listen.address) or listen.address}"
 
 
 class LeaderHint:
-    """The leader of this controller, as the log named it last. `own` is this replica, as `candidate_of` gives it."""
+    """A cached lookup of the current leader. `own_candidate` is this replica's `candidate_name`."""
 
     def __init__(self, log: Log, own: str) -> None:
         self._log = log
@@ -31,13 +31,14 @@ class LeaderHint:
         self._asked_s = -math.inf
 
     async def leader(self) -> str:
-        """Returns the leader as "replica@address", or "" if unknown. Only one caller at a time waits for the log."""
-        if time.monotonic() - self._asked_s > CACHE_S:
+        """Returns the leader as "replica@address", or "" if unknown. During a refresh, others get the cached value."""
+        if time.monotonic() - self._asked_s > CACHE_TTL_S:
             self._asked_s = time.monotonic()
             with contextlib.suppress(LogError, TimeoutError):
-                async with asyncio.timeout(CACHE_S):
+                async with asyncio.timeout(CACHE_TTL_S):
                     self._leader = await self._log.current_leader() or ""
-        # A replica that is about to serve must not send callers to itself: they would leave the way that they came.
+        # A newly elected replica that is not serving yet must not redirect to itself, because clients would switch away
+        # from an address that already works.
         return "" if self._leader == self._own else self._leader
 
     async def address(self) -> str:

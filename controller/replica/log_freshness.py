@@ -1,8 +1,8 @@
-"""Tracks how current a replica's copy of its controller's log is.
+"""Tracks how far a replica's state may lag behind the event log.
 
-A replica that cannot reach its log continues to answer from what it has read. The leader is always current while it
-holds the lease, because nobody else can write. Every replica regularly asks the log for its end. Once the replica has
-read up to that end, it holds everything written before it asked.
+A replica that cannot reach the log keeps serving reads from its last known state. The leader is always up to date while
+it holds the lease, because it is the only writer. Every replica polls the log head. Once it has applied the log up to
+that head, it is up to date as of the start of the poll.
 """
 
 from __future__ import annotations
@@ -20,20 +20,19 @@ from federation.state.state import FederationState
 
 _log = logging.getLogger(__name__)
 
-#: Interval in seconds between two requests for the log's end. The answers of a standby are at most about this old.
+#: Interval between polls of the log head. This roughly bounds the staleness of a healthy standby.
 POLL_INTERVAL_S = 1.0
 
-#: Age in seconds after which a replica's copy counts as stale. A cluster that elects an etcd leader, or replaces a
-#: member, recovers sooner.
+#: Age at which a replica's state is considered stale. An etcd leader election or member replacement takes less time.
 STALE_AFTER_S = 10.0
 
 
 class ReplicaStale(Exception):
-    """The log is out of reach, and answers from this replica may be old."""
+    """The event log is unreachable, so this replica's state may be stale."""
 
 
 class LogFreshness:
-    """How current one replica is."""
+    """Tracks the staleness of one replica's state."""
 
     def __init__(
         self,
@@ -51,16 +50,16 @@ class LogFreshness:
 
     @property
     def age_s(self) -> float:
-        """Seconds since this replica was last known to hold the whole log."""
+        """Seconds since this replica was last known to be up to date."""
         return 0.0 if self._is_leader() else time.monotonic() - self._in_sync_s
 
     @property
     def is_stale(self) -> bool:
-        """Whether the copy is so old that answers must say so."""
+        """Whether responses must be marked as stale."""
         return self.age_s > STALE_AFTER_S
 
     async def confirm(self) -> None:
-        """Returns once this replica holds everything that was in the log at the time of the call. Raises `LogError`."""
+        """Waits until this replica has applied every commit that existed at the time of the call. Raises `LogError`."""
         requested_s = time.monotonic()
         head = await self._read_head()
         progressed = asyncio.Event()
@@ -71,7 +70,7 @@ class LogFreshness:
         self._in_sync_s = max(self._in_sync_s, requested_s)
 
     async def run(self) -> None:
-        """Asks the log for its end regularly, until cancelled."""
+        """Polls the log head until cancelled."""
         was_stale = False
         while True:
             with contextlib.suppress(LogError, TimeoutError):
@@ -91,7 +90,7 @@ class LogFreshness:
 
     @contextlib.asynccontextmanager
     async def unless_stale(self) -> AsyncIterator[None]:
-        """Raises `ReplicaStale` in the block if the replica's copy becomes stale meanwhile."""
+        """Interrupts the block with `ReplicaStale` if the replica becomes stale while it runs."""
         try:
             async with asyncio.timeout(None) as scope:
                 self._scopes.add(scope)

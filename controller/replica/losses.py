@@ -25,7 +25,7 @@ from souverix.formatting import counted
 from souverix.v1 import backup_pb2
 from souverix.v1.backup_pb2 import Loss
 
-#: Amount of the log that is examined before other tasks may run.
+#: Bytes of the log to scan before yielding to the event loop.
 READ_BYTES = 256 * 1024
 
 
@@ -35,8 +35,8 @@ async def list_losses(replica: Replica) -> list[Loss]:
     The list can grow while peers are still returning events. The caller must authorize the reader for each loss's
     domain. Raises `LogError`.
     """
-    audit_gaps = await _audit_gaps(replica)
-    return [*audit_gaps, *_missing_content(replica), *undecryptable_secrets(replica)]
+    audit_gaps = await _find_audit_gaps(replica)
+    return [*audit_gaps, *_find_missing_content(replica), *undecryptable_secrets(replica)]
 
 
 def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
@@ -60,12 +60,13 @@ def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
                 kind=backup_pb2.LOSS_KIND_SECRET_KEY,
                 domain=domain,
                 resource=resource,
-                message=f"{state.controller} has lost the key of the secret {first.field[:80]}{more}; {advice}",
+                message=f"{state.controller} has lost the decryption key for secret "
+                f"{first.field[:80]}{more}; {advice}",
                 fix=fix,
             )
 
 
-def _missing_content(replica: Replica) -> Iterator[Loss]:
+def _find_missing_content(replica: Replica) -> Iterator[Loss]:
     state = replica.state
     for domain in state.authority.subtree_of(replica.config.controller.domain):
         for subject in sorted(state.subjects_of(domain, "artifacts")):
@@ -79,11 +80,11 @@ def _missing_content(replica: Replica) -> Iterator[Loss]:
                 )
 
 
-async def _audit_gaps(replica: Replica) -> list[Loss]:
+async def _find_audit_gaps(replica: Replica) -> list[Loss]:
     state, domain = replica.state, replica.config.controller.domain
     origin = Origin(state.controller, max(replica.incarnation, state.own_incarnation()))
     finder = AuditGapFinder(state, domain, [origin])
-    offsets = _refill_offsets(state, domain, origin)
+    offsets = _recovered_offsets(state, domain, origin)
     while offsets and (commits := await replica.read_commits(offsets[0], READ_BYTES)):
         for commit in commits:
             for run in commit.runs:
@@ -95,24 +96,24 @@ async def _audit_gaps(replica: Replica) -> list[Loss]:
             kind=backup_pb2.LOSS_KIND_AUDIT_ENTRIES,
             domain=gap.domain,
             resource=f"domains/{gap.domain}",
-            message=f"{counted(gap.write_count, 'write')} came back without audit entries (gap {gap.id})",
+            message=f"recovered {counted(gap.write_count, 'write')} without audit entries (gap {gap.id})",
             fix=f"souverixctl audit verify --domain {gap.domain}",
         )
         for gap in finder.gaps().values()
     ]
 
 
-def _refill_offsets(state: FederationState, domain: str, current: Origin) -> range:
-    """Returns the part of the log with the events that came back, or were appended again, after the last restore."""
+def _recovered_offsets(state: FederationState, domain: str, current: Origin) -> range:
+    """Returns the log offsets of the events that were recovered or re-appended after the last restore."""
     since_ms, offsets = 0, []
     if (write := state.winner(set_back.key_of(domain, current.controller))) is not None:
         record = write.body()
         since_ms = record.time.ToMilliseconds() - (record.repeats + 1) * set_back.REPEAT_WINDOW_MS
         index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index
         offsets.append(index.offset_holding(write.sequence))
-    for stream, held in state.streams.items():
+    for stream, stream_state in state.streams.items():
         if stream.origin.controller == current.controller and stream.origin != current:
-            first = held.index.first_after(since_ms)
-            if first <= held.received:
-                offsets += map(held.index.offset_holding, (first, held.received))
+            first = stream_state.index.first_after(since_ms)
+            if first <= stream_state.received:
+                offsets += map(stream_state.index.offset_holding, (first, stream_state.received))
     return range(min(offsets), max(offsets) + 1) if offsets else range(0)

@@ -1,6 +1,6 @@
-"""Rules for every write of a node or a domain: existence, etags, autonomy, and the events that make up a new node.
+"""Shared checks for node and domain writes (existence, etags, autonomy), and the events that create a node.
 
-These functions run within a decision; they do not submit anything.
+These functions run inside a journal request and never submit requests themselves.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ from souverix.v1 import authority_pb2, lifecycle_pb2, node_pb2
 #: Epoch of a node's first placement.
 FIRST_EPOCH = 1
 
-#: The next step for an id that is never used again.
-NEW_ID = "choose an id that was never used"
+#: The hint shown when a client tries to reuse an ID.
+NEW_ID_HINT = "choose an ID that has never been used"
 
 Permissions = tuple[AutonomyPermission, ...]
 
@@ -48,8 +48,8 @@ POLICIES: Permissions = (AutonomyPermission.POLICIES,)
 VERSIONS: Permissions = (AutonomyPermission.VERSIONS,)
 
 
-def freshness_of(replica: Replica) -> Freshness:
-    """Returns the as-of times for one answer."""
+def current_freshness(replica: Replica) -> Freshness:
+    """Returns a snapshot of the replica's data freshness, for use in a single response."""
     own_domain = replica.config.controller.domain
     live_view = replica.live_view(time.monotonic())
     log_freshness = replica.freshness
@@ -63,58 +63,59 @@ def freshness_of(replica: Replica) -> Freshness:
     )
 
 
-def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
-    """Returns the node; `within` is as for `home_of`. Raises `NotFound`, which names its domain if that is known."""
+def require_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
+    """Looks up a node, preferring the subtree of the domain `within` if given.
+
+    Raises `NotFound`, which includes the node's domain if it is known.
+    """
     node = find_node(facts, subject, within)
     if node is None:
         home = home_of(facts, subject, within)
         metadata = {"subject": subject}
-        where = "is not known here"
+        detail = "not found"
         if home is not None:
             metadata["domain"] = home.domain
             existence = facts.winner(Key(home.domain, subject, EXISTENCE))
             is_deleted = existence is not None and not existence.body().exists
-            where = f"lives in domain {home.domain}, of which nothing is known here"
+            detail = f"belongs to domain {home.domain}, for which this controller has no data"
             if is_deleted:
-                where = "is deleted"
+                detail = "has been deleted"
             elif is_retired(facts, home.domain):
-                where = f"was retired with its domain {home.domain}"
+                detail = f"was retired with its domain {home.domain}"
                 node_id = subject.partition("/")[2]
-                metadata["next_step"] = (
-                    f"its history stays readable: `souverixctl get history {node_id}`"
-                )
-        raise NotFound(f"{subject} {where}", **metadata)
+                metadata["next_step"] = f"view its history with `souverixctl get history {node_id}`"
+        raise NotFound(f"{subject} {detail}", **metadata)
     return node
 
 
 def check_not_retired(state: FederationState, subject: str, domain: str) -> None:
-    """Raises `AlreadyExists` if a new node of `domain` would have the id of one that has ended with its domain.
+    """Raises `AlreadyExists` if a new node in `domain` would reuse the ID of a node from a retired domain.
 
-    Only the controllers above that one know it. So they check before they forward a call.
+    Only the retired domain's ancestors know that ID, so they run this check before forwarding the request.
     """
     home = home_of(state, subject, domain)
     if home is not None and is_retired(state, home.domain):
         raise AlreadyExists(
-            f"{subject} was retired with its domain, and ids are never used again",
+            f"{subject} was retired with its domain, and IDs cannot be reused",
             subject=subject,
-            next_step=NEW_ID,
+            next_step=NEW_ID_HINT,
         )
 
 
-def domain_to_write(state: FederationState, subject: str, caller: Caller) -> str:
-    """Returns the domain of the node that a write names. Raises `NotFound`.
+def resolve_write_domain(state: FederationState, subject: str, caller: Caller) -> str:
+    """Returns the domain of the node that a write targets. Raises `NotFound`.
 
-    For a forwarded write, it looks the node up in the forwarder's subtree.
+    For a forwarded write, the node is looked up in the forwarding controller's subtree.
     """
-    return required_node(state, subject, forwarded_from(state, caller.via)).home.domain
+    return require_node(state, subject, forwarded_from(state, caller.via)).home.domain
 
 
-def node_in(facts: Facts, subject: str, domain: str) -> NodeAt:
-    """Returns the node if it still lives in the domain to which the write was sent. Raises `NotFound`, `WrongState`."""
-    node = required_node(facts, subject, domain)
+def require_node_in_domain(facts: Facts, subject: str, domain: str) -> NodeAt:
+    """Returns the node, checking that it still belongs to `domain`. Raises `NotFound`, `WrongState`."""
+    node = require_node(facts, subject, domain)
     if node.home.domain != domain:
         raise WrongState(
-            f"{subject} was moved to domain {node.home.domain} just now; repeat the request",
+            f"{subject} has just moved to domain {node.home.domain}; retry the request",
             subject=subject,
             domain=node.home.domain,
         )
@@ -122,18 +123,18 @@ def node_in(facts: Facts, subject: str, domain: str) -> NodeAt:
 
 
 def check_etag(expected: str, current: str, subject: str) -> None:
-    """Raises `EtagMismatch` if an etag is given and it is not the present one."""
+    """Raises `EtagMismatch` if `expected` is set and differs from the `current` etag."""
     if expected and expected != current:
         raise EtagMismatch(
-            f"{subject} has changed since it was read: its etag is {current}, not {expected[:80]}; read it again, "
-            "then decide",
+            f"{subject} has changed since it was read (current etag {current}, expected "
+            f"{expected[:80]}); review the latest version and retry",
             subject=subject,
             etag=current,
         )
 
 
-def autonomy_of(proposal: Proposal) -> authority_pb2.Autonomy:
-    """Returns the autonomy of the controller that drafts a proposal; no flags while its record is not known."""
+def get_autonomy(proposal: Proposal) -> authority_pb2.Autonomy:
+    """Returns the proposing controller's autonomy flags. All flags are off until its authority record is known."""
     record = proposal.state.authority.records.get(proposal.identity.domain)
     return record.autonomy if record is not None else authority_pb2.Autonomy()
 
@@ -141,39 +142,51 @@ def autonomy_of(proposal: Proposal) -> authority_pb2.Autonomy:
 def check_autonomy(
     context: WriteContext, permissions: Sequence[AutonomyPermission], domain: str = ""
 ) -> None:
-    """Checks that a controller that is cut off has some permissions, for a write in `domain`; empty: in its own.
+    """Checks that a disconnected controller's autonomy includes `permissions`. `domain` defaults to its own.
 
-    Raises `AuthorityError` for a write in place of the master-of-record, and `InsufficientAutonomy` for any other.
+    Raises `AuthorityError` for a write on behalf of an unreachable master-of-record, and `AutonomyLacking` otherwise.
     """
     if not (context.unconfirmed or context.is_bound):
         return
-    autonomy, identity = autonomy_of(context.proposal), context.proposal.identity
-    flag = next((each.value for each in permissions if not getattr(autonomy, each.value)), "")
-    if not flag:
+    autonomy, identity = get_autonomy(context.proposal), context.proposal.identity
+    missing_flag = next(
+        (permission.value for permission in permissions if not getattr(autonomy, permission.value)),
+        "",
+    )
+    if not missing_flag:
         return
     domain = domain or identity.domain
     if context.unconfirmed:
         record = context.proposal.state.authority.records.get(domain)
-        master = record.master_of_record if record is not None else ""
+        master_of_record = record.master_of_record if record is not None else ""
         raise AuthorityError(
-            f"{master} is master-of-record of domain {domain} and cannot be reached; {identity.controller} has no "
-            f"autonomy ({flag}) to write in its place",
+            f"{master_of_record}, the master-of-record of domain {domain}, is unreachable, and "
+            f"{identity.controller} does not have the autonomy ({missing_flag}) to write on its behalf",
             domain=domain,
-            master_of_record=master,
-            permission=flag,
+            master_of_record=master_of_record,
+            permission=missing_flag,
         )
     raise InsufficientAutonomy(
-        f"{identity.controller} cannot reach its parent, and has no autonomy ({flag}) to decide this alone",
+        f"{identity.controller} cannot reach its parent and does not have the autonomy ({missing_flag}) to "
+        "make this change while disconnected",
         domain=identity.domain,
-        permission=flag,
-        next_step="repeat it when `souverixctl get peers` shows the parent as linked",
+        permission=missing_flag,
+        next_step="retry when `souverixctl get peers` shows that the parent is connected",
     )
 
 
-def declare_desired(
+def draft_desired_state(
     context: WriteContext, domain: str, subject: str, change: node_pb2.DesiredState, mask: FieldMask
 ) -> None:
-    """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
+    """Drafts an update to a node's desired state. Raises `InvalidWrite` if the result is invalid.
+
+    Args:
+        context: The write that the event belongs to.
+        domain: The node's domain.
+        subject: The node's resource name, such as "nodes/edge-7".
+        change: The new field values.
+        mask: The fields of `change` to apply to the current desired state.
+    """
     current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
     desired = apply_update_mask(mask, current, change)
     accept_desired_state(desired)
@@ -189,10 +202,10 @@ def draft_enrolled_node(
     *,
     is_relay: bool = False,
 ) -> None:
-    """Drafts the node of a machine that enrolls in `domain`, as a write of `principal`.
+    """Drafts a node for a machine that is enrolling in `domain`, attributing the write to `principal`.
 
-    `granted` is the spec from the join token or the enrollment list. It must never come from the machine, because
-    a spec selects policies, secrets and rollouts. Raises `AlreadyExists` if the id `node` was ever used.
+    `granted` is the spec from the join token or enrollment list. It must never come from the machine, because the spec
+    determines which policies, secrets and rollouts apply. Raises `AlreadyExists` if the ID `node` was ever used.
     """
     spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY if is_relay else node_pb2.NODE_KIND_EDGE)
     spec.MergeFrom(granted)
@@ -208,9 +221,17 @@ def draft_node(
     spec: node_pb2.NodeSpec,
     desired: node_pb2.DesiredState | None,
 ) -> None:
-    """Drafts a new node: existence, first placement, description, desired state, assignment and lifecycle.
+    """Drafts the events that create a node: existence, placement, spec, desired state, assignment and lifecycle.
 
-    Raises `AlreadyExists` if the id was ever used.
+    Args:
+        context: The write that the events belong to.
+        domain: The domain to create the node in.
+        subject: The node's resource name, such as "nodes/edge-7".
+        spec: The node's kind, labels and other declared properties.
+        desired: Node-level desired state, or None to rely on policies alone.
+
+    Raises:
+        AlreadyExists: If the node ID was ever used.
     """
     proposal = context.proposal
     if (
@@ -218,9 +239,9 @@ def draft_node(
         or proposal.winner(Key(domain, subject, EXISTENCE)) is not None
     ):
         raise AlreadyExists(
-            f"{subject} is taken, or was once; ids are never used again",
+            f"{subject} already exists or existed before; IDs cannot be reused",
             subject=subject,
-            next_step=NEW_ID,
+            next_step=NEW_ID_HINT,
         )
     now = timestamp(proposal.wall_ms)
     with reassigning(proposal, domain, subject, context.principal, context.unconfirmed):

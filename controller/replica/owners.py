@@ -1,7 +1,8 @@
-"""Records which domains own stored content: those that have proven that they have it.
+"""Records which domains own stored content. A domain becomes an owner by proving that it has the content.
 
-The records are beside the content and not in the log, so that nothing that a child writes can make one. Each is an
-empty file, named by digest and domain. So replicas can share the directory, and a record is never half written.
+Ownership records are stored with the content rather than in the log, so that a child controller cannot forge one by
+writing an event. Each record is an empty file named after the digest and domain. Creating a record is therefore atomic,
+and replicas can share the directory.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from controller.replica.additions import Additions, Item
+from controller.replica.additions import ContentFeed, Item
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1 import content_pb2
 from souverix.payloads.files import is_digest
@@ -24,8 +25,8 @@ T = TypeVar("T")
 _THREAD = ThreadPoolExecutor(1, "owners")
 
 
-class Owned(NamedTuple):
-    """A domain's claim to the content with a digest."""
+class ContentClaim(NamedTuple):
+    """A domain's claim to own the content identified by a digest."""
 
     domain: str
     digest: str
@@ -36,101 +37,111 @@ class Owned(NamedTuple):
         return is_valid_id(self.domain) and is_digest(self.digest)
 
 
-class Owners:
-    """The records of one kind of content. All methods raise `OSError`."""
+class OwnerIndex:
+    """The ownership records for one kind of content. All methods can raise `OSError`."""
 
     def __init__(
-        self, directory: Path, kind: content_pb2.ContentKind, additions: Additions
+        self, directory: Path, kind: content_pb2.ContentKind, additions: ContentFeed
     ) -> None:
         self.kind = kind
         self._additions = additions
         self._directory = directory
 
-    async def add(self, owned: Iterable[Owned]) -> None:
+    async def add(self, owned: Iterable[ContentClaim]) -> None:
         """Records owners durably."""
-        claims = [each for each in owned if each.is_valid]
-        # Offered first: the thread goes on if this task is cancelled.
-        self._additions.add(Item(kind=self.kind, **each._asdict()) for each in claims)
+        claims = [claim for claim in owned if claim.is_valid]
+        # Publish to the other replicas first, because the thread keeps running if this task is cancelled.
+        self._additions.add(Item(kind=self.kind, **claim._asdict()) for claim in claims)
         await asyncio.get_running_loop().run_in_executor(_THREAD, self._add, claims)
 
-    def share(self, owned: Iterable[Owned], domain: str) -> Future[None]:
-        """Starts to record `domain` as a further owner, for each claim that has a record. Later queries see it."""
-        claimed = list(owned)
+    def share(self, owned: Iterable[ContentClaim], domain: str) -> Future[None]:
+        """Adds `domain` as a co-owner for each recorded claim, in the background. Later queries see the result."""
+        claims = list(owned)
         return _THREAD.submit(
-            lambda: self._add(Owned(domain, each.digest) for each in claimed if self._has(each))
+            lambda: self._add(
+                ContentClaim(domain, claim.digest) for claim in claims if self._has(claim)
+            )
         )
 
     async def of(self, digest: str) -> frozenset[str]:
-        """Returns the owners of some content."""
+        """Returns the domains that own `digest`."""
         if not is_digest(digest):
             return frozenset()
         name = digest.partition(":")[2]
-        return frozenset(each.domain for each in await self._find(f"{name[:2]}/{name}.*"))
+        return frozenset(claim.domain for claim in await self._find(f"{name[:2]}/{name}.*"))
 
-    async def unproven(self, claimed: Iterable[Owned]) -> set[Owned]:
+    async def unproven(self, claimed: Iterable[ContentClaim]) -> set[ContentClaim]:
         """Returns the claims for which there is no record."""
         claims = list(claimed)
-        return await self._query(lambda: {each for each in claims if not self._has(each)})
+        return await self._query(lambda: {claim for claim in claims if not self._has(claim)})
 
-    async def all(self, prefix: str = "??") -> list[Owned]:
-        """Returns all records, or those of the digests whose first two digits match a pattern."""
+    async def all(self, prefix: str = "??") -> list[ContentClaim]:
+        """Returns the records whose digest starts with two hex digits that match the glob pattern `prefix`."""
         return await self._find(f"{prefix}/*")
 
-    async def _find(self, pattern: str) -> list[Owned]:
+    async def _find(self, pattern: str) -> list[ContentClaim]:
         names = await self._query(lambda: [path.name for path in self._directory.glob(pattern)])
         parts = (name.partition(".") for name in sorted(names))
-        return [Owned(domain, f"sha256:{digits}") for digits, _, domain in parts]
+        return [ContentClaim(domain, f"sha256:{digits}") for digits, _, domain in parts]
 
     async def _query(self, query: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(_THREAD, query)
 
-    def _has(self, owned: Owned) -> bool:
-        return owned.is_valid and self._path(owned).exists()
+    def _has(self, claim: ContentClaim) -> bool:
+        return claim.is_valid and self._path(claim).exists()
 
-    def _add(self, owned: Iterable[Owned]) -> None:
-        changed = set[Path]()
-        for each in owned:
-            if each.is_valid and not (path := self._path(each)).exists():
-                for parent in reversed([at for at in path.parents if not at.exists()]):
+    def _add(self, claims: Iterable[ContentClaim]) -> None:
+        changed_directories = set[Path]()
+        for claim in claims:
+            if claim.is_valid and not (path := self._path(claim)).exists():
+                for parent in reversed(
+                    [ancestor for ancestor in path.parents if not ancestor.exists()]
+                ):
                     parent.mkdir(mode=0o700, exist_ok=True)
-                    changed.add(parent.parent)
+                    changed_directories.add(parent.parent)
                 path.touch(mode=0o600)
-                changed.add(path.parent)
-        for directory in changed:
+                changed_directories.add(path.parent)
+        for directory in changed_directories:
             sync_directory(directory)
 
-    def _path(self, owned: Owned) -> Path:
-        name = owned.digest.partition(":")[2]
-        return self._directory / name[:2] / f"{name}.{owned.domain}"
+    def _path(self, claim: ContentClaim) -> Path:
+        name = claim.digest.partition(":")[2]
+        return self._directory / name[:2] / f"{name}.{claim.domain}"
 
 
 class Ownership:
-    """The owners of all content of one replica. All methods raise `OSError`."""
+    """The ownership records for all of a replica's content. All methods can raise `OSError`."""
 
-    def __init__(self, directory: Path, additions: Additions) -> None:
-        #: Blobs and their chunks, by the domains whose nodes have sent them.
-        self.reported = Owners(directory / "reported", content_pb2.CONTENT_KIND_REPORTED, additions)
-        #: Payloads and SBOMs of artifacts, by the domains for which they were uploaded or declared.
-        self.uploaded = Owners(directory / "uploaded", content_pb2.CONTENT_KIND_UPLOADED, additions)
+    def __init__(self, directory: Path, additions: ContentFeed) -> None:
+        #: Blobs and their chunks, owned by the domains whose nodes reported them.
+        self.reported = OwnerIndex(
+            directory / "reported", content_pb2.CONTENT_KIND_REPORTED, additions
+        )
+        #: Artifact payloads and SBOMs, owned by the domains for which they were uploaded or declared.
+        self.uploaded = OwnerIndex(
+            directory / "uploaded", content_pb2.CONTENT_KIND_UPLOADED, additions
+        )
         self._kinds = {"reported": self.reported, "uploaded": self.uploaded}
 
     async def index(self, prefix: str) -> list[Item]:
-        """Returns the records of the digests whose first two digits match a pattern, for another replica."""
+        """Returns the records for a two-digit digest prefix (a glob pattern), for replication to another replica."""
         return [
-            Item(kind=owners.kind, **each._asdict())
+            Item(kind=owners.kind, **claim._asdict())
             for owners in self._kinds.values()
-            for each in await owners.all(prefix)
+            for claim in await owners.all(prefix)
         ]
 
     async def copy(self, items: Sequence[Item]) -> None:
-        """Adds those records among the items of another replica that are new here."""
+        """Stores any new ownership records among another replica's `items`."""
         for owners in self._kinds.values():
-            claims = (Owned(each.domain, each.digest) for each in items if each.kind == owners.kind)
-            if new := await owners.unproven(claims):
-                await owners.add(new)
+            claims = (
+                ContentClaim(item.domain, item.digest) for item in items if item.kind == owners.kind
+            )
+            if new_claims := await owners.unproven(claims):
+                await owners.add(new_claims)
 
     async def dump(self) -> bytes:
-        """Returns all records for a backup, one in each line: kind, domain, digest."""
+        """Serializes all records for a backup, one "kind domain digest" line per record."""
         lines = [
             f"{kind} {domain} {digest}\n"
             for kind, owners in self._kinds.items()
@@ -139,7 +150,9 @@ class Ownership:
         return "".join(lines).encode()
 
     async def load(self, dumped: bytes) -> None:
-        """Adds the records of a backup. Skips malformed lines."""
+        """Restores records from a backup, skipping malformed lines."""
         rows = [line.split() for line in dumped.decode(errors="replace").splitlines()]
         for kind, owners in self._kinds.items():
-            await owners.add(Owned(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind)
+            await owners.add(
+                ContentClaim(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind
+            )

@@ -1,12 +1,12 @@
-"""The loop that all reconcilers of a leader share.
+"""The base class and control loop for the leader's reconcilers.
 
-A reconciler writes the facts that follow from other facts, each for one kind of key. Its keys wait in a queue: at first
-all that may need work, then those that a commit touched, and those whose time has come. For each key, `reconcile`
-says what to write, or when to requeue the key. So if a reconcile or a leadership is cut short, the next one finds what
-is left.
+As with Kubernetes controllers, reconcilers are level-triggered and driven by a work queue. When a replica becomes the
+leader, every key that may need work is enqueued. After that, keys are enqueued when a commit affects them or their
+requeue delay expires. For each key, `reconcile` returns either a write or a requeue delay. Work that is interrupted by
+an error or a failover is therefore picked up by the next reconcile.
 
-What is to be written about many keys shares a commit. It is decided again within that commit, because others may have
-written meanwhile.
+Writes for several keys are batched into one commit. Each write is re-evaluated inside that commit, because the state
+may have changed in the meantime.
 """
 
 from __future__ import annotations
@@ -33,25 +33,24 @@ K = TypeVar("K")
 #: Drafts the events for one key. May run several times. Returns the remaining work for another commit, or None.
 PendingWrite = Callable[[Proposal], "PendingWrite | None"]
 
-#: The write to make; or the seconds after which to requeue the key; or None to wait until a commit touches the key.
-Outcome = PendingWrite | float | None
+#: A write to commit, a requeue delay in seconds, or None to wait until a commit affects the key.
+ReconcileResult = PendingWrite | float | None
 
-#: Keys written in one commit. All its events take effect at once, and calls are not answered meanwhile.
+#: Maximum keys per commit. Applying a commit blocks request handling, so batches are kept small.
 KEYS_PER_COMMIT = 16
 
-#: Seconds after which to requeue a key that waits for membership decisions to be copied or reinstated.
+#: Requeue delay for a key that is waiting for membership decisions to be copied or reinstated.
 MEMBERSHIP_RETRY_S = 0.1
 
 
 class Reconciler(ABC, Generic[K]):
-    """One reconciler of one replica. Register it with `Host.run_on_leader`."""
+    """Base class for reconcilers. Register instances with `Host.run_on_leader`."""
 
-    #: Shortest time between two commits, in seconds, unless many keys are to be written.
+    #: Minimum interval between commits, unless a full batch is pending.
     pause_s = 0.05
 
-    #: Whether to wait until the controller has recovered what it wrote before a loss of its log
-    #: (`replica/recovery.py`). Until then it must not end anything on its own: it may have decided otherwise before the
-    #: loss.
+    #: Whether to wait until the controller has recovered its own events from its parent (`replica/recovery.py`). Set
+    #: this if the reconciler expires or terminates anything, because a lost event may have overridden that decision.
     needs_recovery = False
 
     def __init__(self, replica: Replica) -> None:
@@ -64,27 +63,27 @@ class Reconciler(ABC, Generic[K]):
 
     @abstractmethod
     def begin(self) -> None:
-        """Adds the keys to reconcile when a leadership begins."""
+        """Enqueues the initial keys when this replica becomes the leader."""
 
     def note(self, applied: Applied) -> None:
-        """Adds the keys that a commit touched. Runs within the handling of the commit, so it must be quick."""
+        """Enqueues the keys affected by a commit. Runs synchronously on the commit path, so it must be fast."""
 
     @abstractmethod
-    async def reconcile(self, key: K) -> Outcome:
+    async def reconcile(self, key: K) -> ReconcileResult:
         """Reconciles a key. Any exception is logged, and the key is requeued."""
 
     def decides(self, domain: str) -> bool:
-        """Returns whether this controller is master-of-record of a domain, and is not handing it over."""
+        """Returns whether this controller is the domain's master-of-record and is not transferring that authority."""
         return self.state.authority.is_decided_by(self.me, domain)
 
     def audit(self, proposal: Proposal, domain: str, record: audit_pb2.AuditRecord) -> None:
-        """Drafts an audit entry about something that no caller asked for."""
+        """Drafts an audit entry for an action that the controller initiated itself."""
         record.principal, record.outcome = self.principal, audit_pb2.AUDIT_OUTCOME_OBSERVED
         write_audit(proposal, record, domain=domain)
 
     async def run(self, journal: Journal) -> None:
-        """Reconciles until cancelled, which is when the leadership ends."""
-        # The links do not signal the end of the recovery, so this polls.
+        """Runs the control loop until it is cancelled at the end of the leadership term."""
+        # Poll, because the sync links do not signal when recovery is complete.
         while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         pending: dict[K, PendingWrite] = {}
@@ -113,16 +112,16 @@ class Reconciler(ABC, Generic[K]):
     async def _commit(self, journal: Journal, pending: dict[K, PendingWrite]) -> None:
         """Commits up to `KEYS_PER_COMMIT` pending writes, and removes them from `pending`.
 
-        The journal commits them together. Each is a request of its own, so that calls are answered in between.
+        The writes are submitted as separate requests, so that the journal can yield between them while batching them.
         """
         batch = {key: pending.pop(key) for key in list(pending)[:KEYS_PER_COMMIT]}
-        await asyncio.gather(*(self._commit_one(journal, *each) for each in batch.items()))
+        await asyncio.gather(*(self._commit_one(journal, *entry) for entry in batch.items()))
 
     async def _commit_one(self, journal: Journal, key: K, write: PendingWrite) -> None:
-        rest: PendingWrite | None = write
+        next_write: PendingWrite | None = write
         try:
-            while rest is not None:
-                rest = await commit(journal, rest)
+            while next_write is not None:
+                next_write = await commit(journal, next_write)
         except Exception as error:  # noqa: BLE001 the other drafts are written all the same
             self.queue.failed(key, error)
         else:

@@ -1,6 +1,7 @@
-"""Decides whether this controller has recovered what it wrote before its log was set back or lost.
+"""Tracks whether this controller has recovered its own events after its log was rolled back or lost.
 
-Until then it must not end anything by itself, such as a maintenance: before the loss, it may have decided otherwise.
+Until then, the controller must not automatically end anything, such as a node's maintenance, because a lost event may
+have extended it.
 """
 
 from __future__ import annotations
@@ -8,17 +9,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-#: Time in seconds after which the controller no longer waits for a parent that is not linked: a zone that is cut off
-#: decides alone.
+#: How long to wait for a disconnected parent. After this timeout, an isolated zone proceeds on its own.
 PARENT_TIMEOUT_S = 10.0
 
-#: Interval in seconds between two checks.
+#: Interval between checks of the recovery status.
 POLL_INTERVAL_S = 0.5
 
 
-class Recovery:
-    """The recovery of one controller. `has_returned_streams` returns whether the parent has returned all that it held
-    of its streams; None while the parent is not linked.
+class StreamRecovery:
+    """Tracks the recovery of a controller's own event streams from its parent.
+
+    `has_returned_streams` reports whether the parent has sent back all of this controller's events that it stores, or
+    returns None while the parent is disconnected.
     """
 
     def __init__(
@@ -32,7 +34,7 @@ class Recovery:
         self._is_complete = False
 
     def is_complete(self) -> bool:
-        """Returns whether the past is recovered, as far as this can be found out. Once true, it stays true."""
+        """Returns whether recovery has finished or timed out. Once true, the result never changes."""
         if not self._is_complete:
             has_returned = self._has_returned_streams()
             if has_returned is not None:

@@ -1,10 +1,10 @@
-"""One replica of a controller: its state, its lifecycle, and its part in the election of the leader.
+"""A controller replica: its state, lifecycle and leader election.
 
-A replica opens its log, checks that it is the log it knows, replays it, and follows it. Meanwhile it campaigns for the
-leadership. It writes only while it is leader.
+A replica opens the log, verifies that it has not been rolled back or replaced, replays it, and then tails it while
+campaigning for leadership. Only the leader writes. A standby's state typically lags the log by a few milliseconds.
 
-The lease only says which replica should write. The log checks the fencing token in every append, so a leader that was
-paused and wakes up cannot write. The state of a standby is some milliseconds behind the log.
+Safety does not depend on the lease. The log checks the fencing token on every append, so a former leader that resumes
+after a pause cannot write.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ from controller.pki.signing_keys import SigningKeys
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
-from controller.replica.arrivals import Arrivals
+from controller.replica.arrivals import WriteArrivalWaiter
 from controller.replica.continuity import ContinuityGuard
-from controller.replica.durability import Durability
+from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
-from controller.replica.leader_hint import LeaderHint, candidate_of
+from controller.replica.leader_hint import LeaderHint, candidate_name
 from controller.replica.log_freshness import POLL_INTERVAL_S, LogFreshness
 from controller.replica.retrying_commits import (
     RETRY_S,
     LeaderTask,
     reappend_all,
+    recommit_rotations,
     record_restore,
-    restate_rotations,
     run_with_retries,
 )
 from controller.replica.tree_position import check_parent
@@ -77,14 +77,14 @@ from souverix.trust.keys import Ed25519Verifier
 
 _log = logging.getLogger(__name__)
 
-#: Bytes read from the log at once during replay: a few hundred commits, or four of the largest.
+#: Page size for replay: a few hundred typical commits, or four maximum-size commits.
 REPLAY_READ_BYTES = 4 * 1024 * 1024
 
 
 class Replica:
-    """One replica of a controller. Call `run` to run it. Services read `state` and write by `writer` and `journal()`.
+    """One replica of a controller. Services read from `state`, and write through `writer` or `journal()`.
 
-    With `known_invalidations`, it discards what it stored beside the log, and replays the log from the beginning.
+    If `known_invalidations` is given, the replica discards its local read model and replays the log from the start.
     """
 
     def __init__(
@@ -114,43 +114,44 @@ class Replica:
         )
         self._replays_from_start = known_invalidations is not None
         self.changes = Changes()
-        #: The clock that decides when something has expired for good.
+        #: The clock used for irreversible expiry decisions.
         self.steady_clock = SteadyClock()
-        #: None: the feature `advisories` is not installed.
+        #: None if the `advisories` feature is not installed.
         self.release_review: ReleaseReview | None = None
-        #: Decides who may call which method.
+        #: Enforces RBAC for API methods.
         self.authorizer = Authorizer(
             self.state,
             config.controller.domain,
             config.access.admins,
             enforced=config.access_enforced,
         )
-        #: The revoked certificates; follows the log.
+        #: The revoked certificates, derived from the log.
         self.revocations = Revocations(self.state, self.steady_clock.now_ms)
-        #: The second copies of membership decisions and revocations; follows the log.
+        #: Backup copies of membership decisions and revocations, derived from the log.
         self.membership_copies = MembershipCopies(
             self.state, config.controller.domain, MembershipCipher(self.signer.history)
         )
-        #: Measurements of the links to nodes; empty on a standby.
+        #: Node link measurements. Empty on a standby.
         self.connectivity = ConnectivityTable(
-            config.connectivity, {own.domain: own for own in config.connectivity.domains}
+            config.connectivity,
+            {section.domain: section for section in config.connectivity.domains},
         )
-        #: The history of each node; follows the log.
+        #: Per-node history, derived from the log.
         self.histories = Histories(self.state)
-        #: The local store beside the log.
+        #: The persistent local read model.
         self.store = Store(config.controller.data_dir / "store.sqlite", self.state, self.histories)
-        #: All nodes in columns, for lists, filters and counts; follows the log.
+        #: A columnar index of all nodes for listing, filtering and counting, derived from the log.
         self.nodes = LiveColumns(self.state, self.changes)
         self.store.summarise(self.nodes)
         self._forwarder = forwarder
-        self.durability = Durability()
+        self.durability = DurabilityTracker()
         self.log = log
-        #: The private keys that all replicas have, and this replica's key store.
+        #: The private keys shared by all replicas, and this replica's key store.
         self.keys = KeySharing(log, signer, self.state, config.controller, lambda: self.incarnation)
-        self.leader_hint = LeaderHint(log, candidate_of(config))
+        self.leader_hint = LeaderHint(log, candidate_name(config))
         #: Detects a restore of the log. Read the log's head through it.
         self.continuity = ContinuityGuard(config, log, self.state)
-        #: How current this replica's copy of the log is.
+        #: Tracks how far this replica may lag behind the log.
         self.freshness = LogFreshness(
             self.continuity.read_head, self.state, self.changes, lambda: self.is_leader
         )
@@ -162,7 +163,7 @@ class Replica:
             config.controller.domain,
             telemetry,
             self.authorizer,
-            Arrivals(self.state, self.changes),
+            WriteArrivalWaiter(self.state, self.changes),
         )
         #: Identifies the log; set once the log is open.
         self.log_nonce = b""
@@ -172,9 +173,10 @@ class Replica:
         self.incarnation = 1
         self._journal: Journal | None = None
         self._lease: LeadershipLease | None = None
-        #: What runs during a leadership, and whether it needs the signing key.
+        #: The tasks that run on the leader, mapped to whether they need the signing key.
         self._leader_tasks: dict[LeaderTask, bool] = {}
-        #: `signing_blocked` when the leadership began, and the event by which a change of it ends the leadership.
+        #: The value of `signing_blocked` at the start of the leadership term. A change sets the event and ends the
+        #: term.
         self._blocked = ""
         self._blocked_changed = asyncio.Event()
         self._recent = RecentCommits()
@@ -192,7 +194,7 @@ class Replica:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica may write now, as far as it knows."""
+        """Whether this replica believes that it is the leader and is ready to write."""
         return self._journal is not None and self.lease_valid()
 
     @property
@@ -211,15 +213,15 @@ class Replica:
         return self.log.last_storage if isinstance(self.log, ArchivedLog) else None
 
     async def replayed(self) -> None:
-        """Waits until the log has been read to its end once. Before that, reads would give incomplete answers."""
+        """Waits until the initial log replay has finished. Until then, reads would return incomplete results."""
         await self._replayed.wait()
 
     def live_view(self, now_s: float) -> LiveView | None:
-        """Returns the live view at a monotonic time: what is not in the log. None on a standby: it has no links."""
+        """Returns the live connection state at monotonic time `now_s`, or None on a standby, which has no links."""
         return LiveView(self.connectivity, self._forwarder, now_s) if self.is_leader else None
 
     def lease_valid(self) -> bool:
-        """Returns whether the leadership lease is still valid by this machine's clock."""
+        """Returns whether the leader lease is still valid according to the local clock."""
         return self._lease is not None and self._lease.valid
 
     @property
@@ -229,49 +231,52 @@ class Replica:
 
     @property
     def signing_blocked(self) -> str:
-        """Why this controller may not sign now; empty when it may."""
+        """The reason why this controller cannot sign events, or "" if it can."""
         return self.keys.signing_blocked
 
     def review_releases_with(self, review: ReleaseReview) -> None:
-        """Has writes and plans ask `review` about the vulnerabilities of releases."""
+        """Installs the vulnerability check that writes and plans run on releases."""
         self.release_review = review
 
     def run_on_leader(self, task: LeaderTask, *, needs_signing_key: bool = True) -> None:
-        """Registers a task that runs while this replica is leader, and is cancelled when the leadership ends.
+        """Registers a task that runs while this replica is the leader, and is cancelled when it steps down.
 
-        With `needs_signing_key=False`, it also runs while the leader may not sign, for example to receive what others
-        wrote. Raises `ValueError` if the task is registered already: two instances would undo each other's work.
+        With `needs_signing_key=False`, the task also runs while signing is blocked, for example to receive events from
+        peers. Raises `ValueError` if the task is already registered, because two instances would interfere.
         """
         if task in self._leader_tasks:
-            raise ValueError(f"{task} is registered already")
+            raise ValueError(f"{task} is already registered")
         self._leader_tasks[task] = needs_signing_key
 
     async def read_commits(
         self, first_offset: int, max_bytes: int, *, control_only: bool = False
     ) -> list[event_pb2.Commit]:
-        """Returns consecutive commits from an offset, from memory if they are recent; empty at the end of the log.
+        """Returns about `max_bytes` of commits starting at `first_offset`, or an empty list at the end of the log.
 
-        With `control_only`, commits without events of the control lane may be left out. Runs that were truncated are
-        always left out.
+        Recent commits are served from memory. With `control_only`, commits without control lane events may be omitted.
+        Truncated event runs are always omitted.
         """
-        without_truncated = self.state.validity.truncations.filter_commit
+        drop_truncated_runs = self.state.validity.truncations.filter_commit
         if (recent := self._recent.since(first_offset, max_bytes)) is not None:
-            return [without_truncated(commit) for commit in recent]
+            return [drop_truncated_runs(commit) for commit in recent]
         if first_offset >= self.state.next_offset:
             return []
         commits = await self.log.read(first_offset, max_bytes)
         if control_only and commits:
-            control = self.state.control_offsets_within(commits[0][0], commits[-1][0])
-            commits = [each for each in commits if each[0] in control]
-        return [without_truncated(event_pb2.Commit.FromString(data)) for _, data in commits]
+            control_offsets = self.state.control_offsets_within(commits[0][0], commits[-1][0])
+            commits = [commit_at for commit_at in commits if commit_at[0] in control_offsets]
+        return [drop_truncated_runs(event_pb2.Commit.FromString(data)) for _, data in commits]
 
     # Lifecycle.
 
     async def run(self) -> None:
         """Runs the replica until it is cancelled.
 
-        Raises `LogError` when an operator must repair the log, `StoreError`, `ConfigError` if the configured root is
-        not the log's, and `RebuildRequired` if a new replica must take its place and replay the log.
+        Raises:
+            LogError: If an operator must repair the log.
+            StoreError: If the local read model fails.
+            ConfigError: If the configured root key or parent does not match the log.
+            RebuildRequired: If the caller must create a new replica and replay the log.
         """
         try:
             await self._open()
@@ -349,8 +354,9 @@ class Replica:
     def _applied(
         self, applied: Applied, commit: event_pb2.Commit, size: int, head: Head
     ) -> RebuildRequired | None:
-        """Passes an applied commit to all parts that follow the log. Returns an exception that the caller must raise
-        after it has answered clients, or None.
+        """Updates all derived state for an applied commit.
+
+        If a rebuild is needed, returns the exception that the caller must raise after responding to clients.
         """
         self.continuity.applied = head
         GC_TUNER.committed(size)
@@ -369,30 +375,30 @@ class Replica:
         return None
 
     def _on_control_change(self) -> RebuildRequired | None:
-        """Handles changed control facts: they may change the signing key, or invalidate something that is in effect
-        here. Returns `RebuildRequired` if the log must be replayed, else None.
+        """Handles control events, which can change the signing key or invalidate previously applied events.
+
+        Returns `RebuildRequired` if the log must be replayed, and None otherwise.
         """
-        own = self.state.ended_incarnation() >= self.incarnation
-        if self.state.validity.needs_rebuild or own:
+        is_incarnation_ended = self.state.ended_incarnation() >= self.incarnation
+        if self.state.validity.needs_rebuild or is_incarnation_ended:
             _log.warning(
                 "applied events became invalid; replaying the log",
                 extra={"outdated": self.state.validity.needs_rebuild},
             )
             preload = None if self.state.validity.is_final else self.state.validity.to_preload()
-            return RebuildRequired(preload, own=own)
+            return RebuildRequired(preload, own=is_incarnation_ended)
         self.follow_keys()
         return None
 
     async def handle_log_rollback(self, incarnation: int, peer: str) -> NoReturn:
-        """Handles a peer that holds more events of this controller's incarnation than this log does: the log was set
-        back.
+        """Starts a new incarnation after `peer` turned out to have more of this controller's events than the local log.
 
-        New events are written under a later incarnation, so that no sequence number stands for two events. Always
-        raises: `JournalClosed` if this replica restarts, or has not read its log to the end, or `LogError`.
+        That means the log was rolled back, and a new incarnation prevents sequence numbers from being reused. This
+        method never returns. It raises `JournalClosed` if the replica restarts or is behind the log, or `LogError`.
         """
         journal, identity = self.journal(), self.config.controller
         if (await self.continuity.read_head()).next_offset != self.state.next_offset:
-            raise JournalClosed("this replica is behind its log")
+            raise JournalClosed("this replica has not caught up with the event log")
         _log.error(
             "event log rollback detected: a peer is ahead; starting a new incarnation",
             extra={"peer": peer, "forgotten_incarnation": incarnation},
@@ -405,29 +411,33 @@ class Replica:
         try:
             await record_restore(self.state, journal)
         finally:
-            closed = journal.give_up(RebuildRequired(None, own=True))
-        raise closed
+            error = journal.give_up(RebuildRequired(None, own=True))
+        raise error
 
     def follow_keys(self) -> None:
-        """Switches to the signing key that is in force according to the log, if this replica has it."""
+        """Switches to the signing key that the log marks as active, if this replica has that key."""
         self.keys.follow()
-        blocked = self.signing_blocked
-        if blocked != self._blocked and blocked in ("", KEY_SUPERSEDED, *PAUSE_REASONS):
+        blocked_reason = self.signing_blocked
+        if blocked_reason != self._blocked and blocked_reason in (
+            "",
+            KEY_SUPERSEDED,
+            *PAUSE_REASONS,
+        ):
             self._blocked_changed.set()
 
     async def _run_as_standby(self) -> LeadershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
         follower = asyncio.create_task(self._follow(), name="follow")
-        keys = spawn(restart_on_failure(self.keys.follow_leader), on_failure=None)
+        key_sync = spawn(restart_on_failure(self.keys.follow_leader), on_failure=None)
         campaign = asyncio.create_task(
-            self.log.campaign(candidate_of(self.config), self.config.log.lease_ttl_s),
+            self.log.campaign(candidate_name(self.config), self.config.log.lease_ttl_s),
             name="campaign",
         )
         try:
             await asyncio.wait({follower, campaign}, return_when=asyncio.FIRST_COMPLETED)
             if not follower.done():
                 # Inside the `try`, so that a cancellation during this wait still releases the lease.
-                await cancel_and_wait(follower, keys)
+                await cancel_and_wait(follower, key_sync)
                 return campaign.result()
             follower.result()
             raise RuntimeError("the log follower exited unexpectedly")
@@ -435,10 +445,10 @@ class Replica:
             await self._cancel_campaign(campaign)
             raise
         finally:
-            await cancel_and_wait(follower, keys)
+            await cancel_and_wait(follower, key_sync)
 
     async def _cancel_campaign(self, campaign: asyncio.Task[LeadershipLease]) -> None:
-        """Ends a campaign that is no longer needed. Releases the leadership if the campaign won it meanwhile."""
+        """Cancels a campaign, and releases the lease if the campaign has already won."""
         await cancel_and_wait(campaign)
         if not campaign.cancelled() and campaign.exception() is None:
             with contextlib.suppress(LogError):
@@ -455,7 +465,7 @@ class Replica:
         try:
             async with contextlib.aclosing(self.log.follow(first_offset)) as pages:
                 async for commits in pages:
-                    # The log verifies that later pages continue the first one.
+                    # Check only the first page, because the log verifies the chain from there on.
                     if commits[0][0] == first_offset:
                         await self.continuity.read_head()
                     await self._apply_page(commits)
@@ -476,12 +486,12 @@ class Replica:
                 raise LogReplaced(f"another replica has announced incarnation {announced}")
 
     async def _run_as_leader(self, lease: LeadershipLease) -> None:
-        """Writes until the lease is lost or the journal fails."""
+        """Runs the journal and the leader tasks until the lease is lost or the journal fails."""
         try:
             head = await self.continuity.read_head()
             if self.state.next_offset < head.next_offset:
                 await self._replay()
-            # Another replica may have begun a new incarnation since this one opened the log.
+            # Another replica may have started a new incarnation since this one opened the log.
             announced = await self.continuity.announced_incarnation()
             self.incarnation = max(self.incarnation, self.state.own_incarnation(), announced)
             await self.keys.fetch()
@@ -492,9 +502,9 @@ class Replica:
             await asyncio.sleep(RETRY_S)
             return
         if lost_keys := self.signer.lost_successors():
-            # The old keys must stay valid for all that they signed before their rotation.
-            rotated_in = self.signer.store.shared.rotation_incarnation
-            self.incarnation = max(self.incarnation, rotated_in + 1)
+            # The old keys must remain valid for every event that they signed before the rotation.
+            rotation_incarnation = self.signer.store.shared.rotation_incarnation
+            self.incarnation = max(self.incarnation, rotation_incarnation + 1)
         self._lease = lease
         self.continuity.fencing_token = max(self.continuity.fencing_token, lease.leadership.token)
         journal = Journal(
@@ -509,10 +519,10 @@ class Replica:
             self.telemetry,
             self.steady_clock.parent_ms,
         )
-        blocked = self._blocked = self.signing_blocked
+        blocked_reason = self._blocked = self.signing_blocked
         self._blocked_changed.clear()
-        if not blocked and not (
-            await restate_rotations(journal, lost_keys)
+        if not blocked_reason and not (
+            await recommit_rotations(journal, lost_keys)
             and await reappend_all(self.state, self.log, journal)
             and await record_restore(self.state, journal)
         ):
@@ -520,36 +530,36 @@ class Replica:
             return
         self._journal = journal
         _log.info("acquired leadership", extra={"fencing_token": journal.fencing_token})
-        if blocked in PAUSE_REASONS:
-            _log.info("writes paused for a move", extra={"reason": blocked})
-        elif blocked:
+        if blocked_reason in PAUSE_REASONS:
+            _log.info("writes paused for a domain move", extra={"reason": blocked_reason})
+        elif blocked_reason:
             _log.error(
-                "writes blocked: the signing key is not in force",
-                extra={"reason": blocked},
+                "writes blocked: the signing key is not active",
+                extra={"reason": blocked_reason},
             )
         tasks: list[asyncio.Future[Any]] = [
             asyncio.create_task(run_with_retries(task, journal))
             for task, needs_key in self._leader_tasks.items()
-            if not (needs_key and blocked)
+            if not (needs_key and blocked_reason)
         ]
-        lost = asyncio.create_task(lease.lost())
-        changed = asyncio.create_task(self._blocked_changed.wait())
-        ends: list[asyncio.Future[Any]] = [lost, changed, journal.failed]
+        lease_lost = asyncio.create_task(lease.lost())
+        signing_changed = asyncio.create_task(self._blocked_changed.wait())
+        stop_signals: list[asyncio.Future[Any]] = [lease_lost, signing_changed, journal.failed]
         try:
-            await asyncio.wait([*tasks, *ends], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([*tasks, *stop_signals], return_when=asyncio.FIRST_COMPLETED)
             if journal.failed.done():
                 _log.warning("journal closed", extra={"reason": str(journal.failed.result())})
-            elif not (lost.done() or changed.done()):
+            elif not (lease_lost.done() or signing_changed.done()):
                 for task in tasks:
                     if task.done():
                         task.result()
                         raise RuntimeError("a leader task exited unexpectedly")
         finally:
-            # A replica that is stopped gives its leadership up.
-            level = logging.WARNING if lost.done() or journal.failed.done() else logging.INFO
+            # Stepping down during a normal shutdown does not warrant a warning.
+            level = logging.WARNING if lease_lost.done() or journal.failed.done() else logging.INFO
             self._journal = self._lease = None
             try:
                 await journal.close()
-            finally:  # A replica that is stopped can be cancelled again meanwhile.
-                await cancel_and_wait(*tasks, lost, changed)
+            finally:  # A second cancellation can arrive during shutdown.
+                await cancel_and_wait(*tasks, lease_lost, signing_changed)
             _log.log(level, "leadership ended")

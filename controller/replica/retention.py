@@ -1,9 +1,16 @@
-"""Keeps the history in this replica's archive as long as configured. Every replica runs this task for its own archive.
-Replicas that share one take turns.
+"""Enforces history retention by pruning expired events from the archive.
 
-Several segments are shortened together, because an event can only go if the one that replaced it is among them. What is
-left is shortened again later, together with its neighbours. So each event is rewritten a few times at most, and of a
-value that changes all the time only a few old versions are left.
+Every replica prunes its own archive. Replicas that share an archive directory coordinate through a file lock.
+
+Invariant: an event is removed only if a later event in the same pruning job supersedes it, so pruning never changes the
+current state. Domains under a retention hold are never pruned.
+
+A job prunes 16 adjacent segments and merges the remaining events into segments of the next level, which are later
+pruned together with their own neighbours. This resembles tiered compaction in an LSM tree, and rewrites each event only
+a few times. The pruning rules themselves are specific to Souverix (`federation/storage/retention.py`).
+
+Example: a node reports a new value in each of 256 expired segments. Sixteen jobs each keep only the last value in their
+range. If each job's output fits in one segment, one more job then reduces those 16 values to one.
 """
 
 from __future__ import annotations
@@ -23,7 +30,7 @@ from controller.eventlog.archive.segment import Segment
 from controller.eventlog.child_process import run_module
 from controller.eventlog.errors import LogError
 from controller.replica.replica import Replica
-from controller.replica.shortening import Cutoff, Job
+from controller.replica.shortening import PruningJob, RetentionCutoff
 from controller.scheduling.steady_clock import PacedClock, boot_clock_ms
 from federation.state.state import FederationState
 from federation.storage.retention import can_compact
@@ -34,63 +41,65 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-#: Interval in seconds between two searches for old segments. History is kept for days, so a few minutes do not matter.
+#: Interval between retention passes. History is retained for days, so a delay of a few minutes does not matter.
 INTERVAL_S = 300.0
 
-#: Number of segments that are shortened together, some 64 MiB of commits.
+#: Number of segments that are pruned together (about 64 MiB of commits).
 SEGMENTS_PER_JOB = 16
 
-#: Maximum number of times a segment is shortened before all its events are old. By then, it has been merged with 4,096
-#: others.
+#: Maximum number of times that a segment is pruned before all its events have expired. A segment at this level can
+#: cover 4,096 original segments.
 EARLY_LEVELS = 3
 
-#: Share of the log's limit from which on less history is kept than configured.
-DISK_PRESSURE_SHARE = 0.8
+#: Above this fraction of the disk limit, history is pruned sooner than configured.
+DISK_PRESSURE_FRACTION = 0.8
 
-#: Shares of the configured times that are tried in turn when space is tight: for reports, and for everything else.
+#: Under disk pressure, the retention periods for (reports, other state) are scaled by these factors in turn.
 _RETENTION_STEPS = ((1 / 4, 1), (1 / 16, 1), (0, 1), (0, 1 / 4), (0, 1 / 16), (0, 0))
 
 _DAY_MS = 86_400_000
 
 
-def history_of(history: HistorySection, state: FederationState, domain: str) -> HistoryRetention:
-    """Returns the settings that are in force for a domain."""
+def effective_retention(
+    history: HistorySection, state: FederationState, domain: str
+) -> HistoryRetention:
+    """Returns the effective retention settings for a domain."""
     return history.of(state.authority.path_of(domain) or (domain,))
 
 
-class Retention:
-    """Removes old events from one replica's archive. Call `run` to run it."""
+class ArchivePruner:
+    """A background task that prunes expired events from one replica's archive."""
 
     def __init__(self, replica: Replica, log: ArchivedLog, history: HistorySection) -> None:
-        """Raises `ConfigError` if nothing can be copied to the configured place."""
+        """Raises `ConfigError` if the `history.copies` destination is unusable."""
         self._replica = replica
         self._log = log
         self._history = history
-        self._copies = _copies(history.copies) if history.copies else None
-        #: Segments whose whole history was removed to free space. Shortening them again would gain nothing.
+        self._copies = _open_copies(history.copies) if history.copies else None
+        #: Segments that were already pruned with zero retention, so pruning them again would free no space.
         self._without_history: set[Segment] = set()
         self._clock: PacedClock | None = None
 
     async def run(self) -> None:
-        """Shortens the archive regularly, until cancelled."""
+        """Prunes the archive periodically until cancelled."""
         await self._replica.replayed()
         while True:
             try:
                 await self.run_once(self._replica.steady_clock.now_ms(), boot_clock_ms())
             except (LogError, OSError) as error:
-                _log.error("failed to remove old events", extra={"error": str(error)})
+                _log.error("failed to prune expired events", extra={"error": str(error)})
             await asyncio.sleep(INTERVAL_S)
 
     async def run_once(self, now_ms: int, boot_ms: int) -> None:
-        """Runs one pass, unless another replica with the same archive is running one.
+        """Runs one retention pass, unless another replica is already pruning the same archive.
 
-        `now_ms` counts from the epoch, `boot_ms` from the start of the machine. Raises `OSError` and `LogError`.
+        `now_ms` is Unix time, and `boot_ms` is the time since boot. Raises `OSError` and `LogError`.
         """
-        for each in self._unknown_domains():
+        for section in self._unknown_domains():
             _log.log(
-                logging.ERROR if each.hold else logging.WARNING,
-                "unknown domain in history.domains; a hold on it stops all removal of history",
-                extra={"named": each.domain, "hold": each.hold},
+                logging.ERROR if section.hold else logging.WARNING,
+                "unknown domain in history.domains; if it has a hold, pruning is suspended for all domains",
+                extra={"named": section.domain, "hold": section.hold},
             )
         await self._log.delete_temporary_files()
         if not self._log.segments:
@@ -98,48 +107,58 @@ class Retention:
         paced_ms = await self._paced_ms(now_ms, boot_ms)
         lock = await asyncio.to_thread(self._log.directory.lock)
         with lock or nullcontext():
-            # Another replica may have removed events that are on hold here. Then only the replaced files have them.
+            # Another replica may have pruned events that are under a hold on this replica. Keep the replaced files in
+            # that case, because they contain the only copy.
             await self._log.drop_replaced(only=() if self._history.has_hold else None)
             if lock is not None:
                 await self.copy_all()
                 await self._remove_released(paced_ms)
                 while await self.shorten_next(paced_ms):
                     pass
-                # The paced clock may lag so far that no space could be freed.
+                # Use the unpaced time, because the paced clock may lag too far behind to free any space.
                 await self.make_room(now_ms)
 
     async def _paced_ms(self, now_ms: int, boot_ms: int) -> int:
-        """Returns the time by which history ages. It starts from the archive, since the wall clock may be wrong."""
+        """Returns the rate-limited time used for expiry. It starts at an archived commit, in case the clock
+        is wrong.
+        """
         if self._clock is None:
             segments = self._log.only_archived() or self._log.segments[:1]
             self._clock = PacedClock(await self._last_ms(segments[-1]), boot_ms)
         return self._clock.follow(now_ms, boot_ms)
 
     async def copy_all(self) -> None:
-        """Copies all segments that still have all their events. Raises `OSError` and `LogError`."""
+        """Copies all unpruned segments to the `history.copies` destination. Raises `OSError` and `LogError`."""
         if self._copies is None:
             return
-        copied = 0
+        copied_count = 0
         for segment in list(self._log.segments):
-            copied += not segment.level and await self._copies.add(self._log.directory, segment)
-        if copied:
-            _log.info("copied the archive", extra={"files": copied, "to": self._copies.location})
+            copied_count += not segment.level and await self._copies.add(
+                self._log.directory, segment
+            )
+        if copied_count:
+            _log.info(
+                "copied archive segments",
+                extra={"files": copied_count, "to": self._copies.location},
+            )
 
     async def shorten_next(self, now_ms: int) -> bool:
-        """Shortens the next segments that are old enough at a time in milliseconds since the epoch.
+        """Prunes the next group of segments that have expired at the Unix time `now_ms`.
 
-        Returns False if there are none. Raises `OSError` and `LogError`.
+        Returns False if there is no such group. Raises `OSError` and `LogError`.
         """
         cutoffs = self._cutoffs(now_ms)
-        times_ms = [ms for each in cutoffs.values() for ms in (each.reports_ms, each.state_ms)]
+        times_ms = [
+            ms for cutoff in cutoffs.values() for ms in (cutoff.reports_ms, cutoff.state_ms)
+        ]
         segments = self._log.only_archived()
-        for parts in _candidates(segments):
+        for parts in _find_candidate_groups(segments):
             if await self._last_ms(parts[-1]) < max(times_ms, default=0):
                 await self._shorten(parts, cutoffs)
                 return True
         finished_to = (await self._progress()).finished_to
-        parts = [each for each in segments if each.end > finished_to][:SEGMENTS_PER_JOB]
-        # Events that are too young in this last pass would stay forever.
+        parts = [segment for segment in segments if segment.end > finished_to][:SEGMENTS_PER_JOB]
+        # This is the final pass, so wait until every event has expired. Any that have not would be kept forever.
         if len(parts) < SEGMENTS_PER_JOB or await self._last_ms(parts[-1]) >= min(
             times_ms, default=0
         ):
@@ -149,18 +168,18 @@ class Retention:
         return True
 
     async def _remove_released(self, now_ms: int) -> None:
-        """Shortens all shortened segments again, if they have old events of a domain whose hold was lifted."""
-        cutoffs, on_hold = self._cutoffs(now_ms), (await self._progress()).held
-        if cutoffs.keys().isdisjoint(on_hold):
+        """Prunes previously pruned segments again if a domain's retention hold has been released."""
+        cutoffs, held_domains = self._cutoffs(now_ms), (await self._progress()).held
+        if cutoffs.keys().isdisjoint(held_domains):
             return
         segments = self._log.only_archived()
         for first in range(0, len(segments), SEGMENTS_PER_JOB):
             parts = segments[first : first + SEGMENTS_PER_JOB]
             if any(part.level for part in parts):
                 await self._shorten(parts, cutoffs)
-        # Nothing counts as finished: the domain may keep its history for longer than the others.
+        # Reset `finished_to`, because the released domain may have a longer retention period than the others.
         await self._save_progress(
-            PruningProgress(held=[each for each in on_hold if each not in cutoffs])
+            PruningProgress(held=[domain for domain in held_domains if domain not in cutoffs])
         )
 
     async def _progress(self) -> PruningProgress:
@@ -172,59 +191,65 @@ class Retention:
         await asyncio.to_thread(progress.write, self._log.directory.path, self._replica.log_nonce)
 
     async def make_room(self, now_ms: int) -> None:
-        """Shortens the retention step by step while the log is near its disk limit.
+        """Prunes with progressively shorter retention periods until the log is no longer near its disk limit.
 
         Raises `OSError` and `LogError`.
         """
         if not self._cutoffs(now_ms):
             return
-        for share_of_reports, share_of_state in _RETENTION_STEPS:
+        for reports_factor, state_factor in _RETENTION_STEPS:
             segments = self._log.only_archived()
             for first in range(0, len(segments), SEGMENTS_PER_JOB):
-                if (await self._log.storage()).used_share < DISK_PRESSURE_SHARE:
+                if (await self._log.storage()).used_share < DISK_PRESSURE_FRACTION:
                     return
                 parts = segments[first : first + SEGMENTS_PER_JOB]
                 if not self._without_history.issuperset(parts):
-                    cutoffs = self._cutoffs(now_ms, share_of_reports, share_of_state)
+                    cutoffs = self._cutoffs(now_ms, reports_factor, state_factor)
                     await self._shorten(parts, cutoffs)
         end = segments[-1].end if segments else 0
-        self._without_history = {each for each in self._log.segments if each.end <= end}
+        self._without_history = {segment for segment in self._log.segments if segment.end <= end}
 
     def _cutoffs(
-        self, now_ms: int, share_of_reports: float = 1, share_of_state: float = 1
-    ) -> dict[str, Cutoff]:
-        """Returns the cutoffs by domain, without those on hold. The shares are of the configured times."""
-        if any(each.hold for each in self._unknown_domains()):
-            return {}  # Any domain may be the one that was meant.
+        self, now_ms: int, reports_factor: float = 1, state_factor: float = 1
+    ) -> dict[str, RetentionCutoff]:
+        """Returns the cutoffs for each domain without a hold, scaling the retention periods by the given factors."""
+        if any(section.hold for section in self._unknown_domains()):
+            return {}  # The hold may be a misspelling of any domain.
         state = self._replica.state
         return {
-            domain: Cutoff(
-                now_ms - int(retention.reports_days * share_of_reports * _DAY_MS),
-                now_ms - int(retention.state_days * share_of_state * _DAY_MS),
+            domain: RetentionCutoff(
+                now_ms - int(retention.reports_days * reports_factor * _DAY_MS),
+                now_ms - int(retention.state_days * state_factor * _DAY_MS),
             )
             for domain in {stream.domain for stream in state.streams}
-            if not (retention := history_of(self._history, state, domain)).hold
+            if not (retention := effective_retention(self._history, state, domain)).hold
         }
 
     def _unknown_domains(self) -> list[DomainHistorySection]:
-        """Returns the settings for domains that are not known here."""
+        """Returns the `history.domains` entries that refer to unknown domains."""
         authority = self._replica.state.authority
-        return [each for each in self._history.domains if authority.path_of(each.domain) is None]
+        return [
+            section
+            for section in self._history.domains
+            if authority.path_of(section.domain) is None
+        ]
 
     async def _last_ms(self, segment: Segment) -> int:
-        """Returns when the last commit of a segment was made, in milliseconds since the epoch."""
+        """Returns the Unix time of a segment's last commit, in milliseconds."""
         [(_, commit)] = await self._log.read(segment.end - 1, 1)
         return event_pb2.Commit.FromString(commit).time_ms
 
-    async def _shorten(self, parts: Sequence[Segment], cutoffs: dict[str, Cutoff]) -> None:
+    async def _shorten(self, parts: Sequence[Segment], cutoffs: dict[str, RetentionCutoff]) -> None:
         await self.copy_all()  # Segments may have been archived since the last copy.
         state, directory = self._replica.state, self._log.directory
         own_domain = self._replica.config.controller.domain
         progress = await self._progress()
-        on_hold = {stream.domain for stream in state.streams}.difference(cutoffs, progress.held)
-        if on_hold:
-            await self._save_progress(replace(progress, held=[*progress.held, *on_hold]))
-        job = Job(
+        newly_held_domains = {stream.domain for stream in state.streams}.difference(
+            cutoffs, progress.held
+        )
+        if newly_held_domains:
+            await self._save_progress(replace(progress, held=[*progress.held, *newly_held_domains]))
+        job = PruningJob(
             str(directory.path),
             [directory.file_of(part).name for part in parts],
             [
@@ -234,37 +259,37 @@ class Retention:
             ],
             cutoffs,
         )
-        removed = int(await run_module("controller.replica.shortening", stdin=job.to_json()))
+        removed_count = int(await run_module("controller.replica.shortening", stdin=job.to_json()))
         await self._log.drop_replaced(only=parts)
         _log.info(
-            "removed old events",
-            extra={"removed": removed, "first": parts[0].first, "end": parts[-1].end},
+            "pruned expired events",
+            extra={"removed": removed_count, "first": parts[0].first, "end": parts[-1].end},
         )
 
 
-def _copies(location: str) -> SegmentCopies:
+def _open_copies(location: str) -> SegmentCopies:
     try:
-        from controller.eventlog.archive.copies import SegmentCopies  # its dependency is optional
+        from controller.eventlog.archive.copies import SegmentCopies  # Optional dependency.
 
         return SegmentCopies(location)
     except ImportError as error:
         raise ConfigError(
-            f"history.copies is set, and {error.name} is not installed: run pip install '.[archive]'"
+            f"history.copies requires {error.name}, which is not installed; run pip install '.[archive]'"
         ) from error
     except (ValueError, OSError) as error:
         raise ConfigError(f"history.copies {location!r} cannot be used: {error}") from error
 
 
-def _candidates(segments: Sequence[Segment]) -> list[Sequence[Segment]]:
-    """Returns, for each level, the first run of adjacent segments that can be shortened together."""
+def _find_candidate_groups(segments: Sequence[Segment]) -> list[Sequence[Segment]]:
+    """Returns, for each level, the first group of adjacent segments that is large enough for a pruning job."""
     by_level: dict[int, Sequence[Segment]] = {}
-    begin = 0
+    start = 0
     for index, segment in enumerate(segments):
-        if segment.level != segments[begin].level:
-            begin = index
-        is_full = index - begin + 1 == SEGMENTS_PER_JOB
+        if segment.level != segments[start].level:
+            start = index
+        is_full = index - start + 1 == SEGMENTS_PER_JOB
         if is_full:
             if segment.level < EARLY_LEVELS:
-                by_level.setdefault(segment.level, segments[begin : index + 1])
-            begin = index + 1
+                by_level.setdefault(segment.level, segments[start : index + 1])
+            start = index + 1
     return list(by_level.values())

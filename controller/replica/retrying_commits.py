@@ -1,6 +1,6 @@
-"""Work for which no client waits with a deadline. It waits while the log is slow or unavailable.
+"""Helpers for background writes, which have no client deadline and retry while the log is overloaded or unavailable.
 
-This includes the commits of reports, deliveries and transitions, the tasks of a leader, and the repair of its log.
+They are used for reports, deliveries, state transitions, leader tasks and log repair.
 """
 
 from __future__ import annotations
@@ -36,35 +36,34 @@ LeaderTask = Callable[[Journal], Awaitable[None]]
 
 _log = logging.getLogger(__name__)
 
-#: Pause in seconds before the next try. It is as long as a typical short outage, and puts little load on the log.
+#: Retry delay. It covers a typical brief outage without adding much load to the log.
 RETRY_S = 0.5
 
-#: Pause in seconds before a leader task checks again whether the grant of the signing key has arrived.
+#: Interval at which a leader task checks whether its signing key grant has arrived.
 KEY_RETRY_S = 5.0
 
-#: Share of the log's disk limit at which reports are paused. Nodes buffer them meanwhile.
-REPORTS_SHARE = 0.95
+#: Node reports are paused above this fraction of the log's disk limit. Nodes buffer them in the meantime.
+PAUSE_REPORTS_FRACTION = 0.95
 
-#: Pause in seconds before the next check for space. Only the removal of old events makes some.
+#: Interval between free space checks. It is long because only pruning frees space.
 NO_SPACE_RETRY_S = 10.0
 
-#: Maximum size in bytes of the bodies in one submission, so that other requests fit into the same commit (at most 1
-#: MiB).
+#: Maximum total event body size per submission, which leaves space for other requests in a 1 MiB commit.
 MAX_SUBMISSION_BYTES = 256 * 1024
 
-#: Maximum number of facts in one submission. They are drafted without a pause, which must take far less time than a
-#: lease renewal.
+#: Maximum number of records per submission. They are drafted without yielding, which must take much less time than the
+#: lease renewal interval.
 MAX_SUBMISSION_FACTS = 500
 
-#: Maximum number of commits to append again at once. If each holds one event, they fit into one new commit.
+#: Maximum number of commits to re-append per batch. This many single-event commits fit in one new commit.
 REAPPEND_BATCH_COMMITS = 256
 
 
 async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
-    """Returns the result of `decide` once its drafts are durable. Tries again for as long as the log is unavailable.
+    """Submits `decide` and returns its result once committed, retrying while the log is unavailable.
 
-    `decide` may run several times; its exceptions are raised here. When the leadership ends, this function waits to be
-    cancelled, because its caller runs as part of that leadership.
+    `decide` may run several times, and its exceptions propagate. If leadership is lost, this function blocks until it
+    is cancelled along with the calling leader task.
     """
     while True:
         try:
@@ -77,8 +76,8 @@ async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
 
 
 async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
-    """Waits while the log has no room for reports, because the rest of its disk space is kept for other writes."""
-    while (usage := storage()) is not None and usage.used_share >= REPORTS_SHARE:
+    """Blocks node reports while the log is nearly full, reserving the remaining space for other writes."""
+    while (usage := storage()) is not None and usage.used_share >= PAUSE_REPORTS_FRACTION:
         _log.warning(
             "node reports paused: event log nearly full", extra={"used": round(usage.used_share, 2)}
         )
@@ -86,7 +85,7 @@ async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
 
 
 async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
-    """Runs a leader task. If the log is unavailable, starts it again: it finds its remaining work in the log."""
+    """Runs a leader task, restarting it after log outages. The task must derive its remaining work from the log."""
     while True:
         try:
             await task(journal)
@@ -97,15 +96,15 @@ async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
         except SigningKeyNotActive as error:
             if error.metadata.get("why") != KEY_UNKNOWN:
                 raise
-            # A log that is being refilled has the grant of an old key before that of the current one.
+            # While the log is being repopulated, an old key's grant arrives before the current key's grant.
             _log.error(
-                "writes blocked: the signing key is not in force", extra={"reason": KEY_UNKNOWN}
+                "writes blocked: the signing key is not active", extra={"reason": KEY_UNKNOWN}
             )
             await asyncio.sleep(KEY_RETRY_S)
 
 
-async def restate_rotations(journal: Journal, successors: Sequence[KeyPair]) -> bool:
-    """Commits the key rotations that a restore has lost, if any. Returns False if the journal cannot write them."""
+async def recommit_rotations(journal: Journal, successors: Sequence[KeyPair]) -> bool:
+    """Recommits any key rotations that were lost in a restore. Returns False if the write fails."""
     if successors:
         try:
             await journal.submit(lambda proposal: proposal.restate_successions(successors))
@@ -117,10 +116,10 @@ async def restate_rotations(journal: Journal, successors: Sequence[KeyPair]) -> 
 
 
 async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bool:
-    """Appends those events again that only this log held before it was repaired (see `federation.writes.repair`).
+    """Re-appends the events that existed only in this log before a fork repair (see `federation.writes.repair`).
 
-    Nothing else may be written to the journal before. Returns False if the leadership was lost meanwhile; the next
-    leader then continues.
+    This must run before any other journal write. Returns False if leadership is lost, in which case the next leader
+    resumes the work.
     """
     while offsets := state.reappending.next(REAPPEND_BATCH_COMMITS):
         try:
@@ -139,7 +138,7 @@ async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bo
 
 
 async def record_restore(state: FederationState, journal: Journal) -> bool:
-    """Commits the record of a detected restore, if the log lacks it. Returns False if the journal cannot write it."""
+    """Records a detected restore in the log, unless it is already recorded. Returns False if the write fails."""
     while set_back.is_unrecorded(state, journal.identity):
         try:
             await journal.submit(recovery.record_restore)
@@ -151,10 +150,10 @@ async def record_restore(state: FederationState, journal: Journal) -> bool:
     return True
 
 
-def submissions(
+def split_submissions(
     items: Iterable[T], size_of: Callable[[T], int], max_bytes: int = MAX_SUBMISSION_BYTES
 ) -> Iterator[list[T]]:
-    """Splits items into groups that each fit into one submission. `size_of` returns the bytes of an item."""
+    """Splits `items` into batches that each fit in one submission. `size_of` returns an item's size in bytes."""
     group: list[T] = []
     size = 0
     for item in items:

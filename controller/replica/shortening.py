@@ -1,8 +1,8 @@
-"""Removes old events from consecutive segments of the archive, in a process of its own.
+"""A worker process that prunes expired events from consecutive archive segments.
 
-Reading millions of events would delay the controller's calls. So the controller starts this module with a lower
-priority. The job comes as JSON on standard input. The result is files: a segment that is shortened stands beside those
-that it replaces, until the controller has noticed it.
+Scanning millions of events would delay RPCs, so the controller runs this module as a low-priority child process and
+passes the job as JSON on stdin. The worker writes the pruned segments next to the originals, which the controller then
+deletes.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from federation.events.identifiers import Aspect, Lane, Origin, StreamId
 from federation.storage.retention import SupersededEventFinder, compact_commits
 from souverix.internal.v1 import aspect_pb2, event_pb2
 
-#: Priority of the process: it gets the time that nobody else needs.
+#: Run at the lowest CPU priority.
 NICENESS = 19
 
-#: What nodes report again and again. It is kept for a shorter time than other facts about them.
+#: Aspects that nodes report frequently. They have a shorter retention period than other node state.
 REPORTED_ASPECTS = frozenset(
     aspect
     for aspect in ASPECTS.values()
@@ -34,38 +34,40 @@ REPORTED_ASPECTS = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Cutoff:
-    """Times in milliseconds since the epoch. Values that were superseded before them are removed."""
+class RetentionCutoff:
+    """Retention cutoffs in Unix milliseconds. Values that were superseded before the cutoff are removed."""
 
     reports_ms: int
     state_ms: int
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
-    """What to shorten. `segments` are file names in the archive, oldest first, without gaps."""
+class PruningJob:
+    """The input of the pruning worker. `segments` are the file names of consecutive segments, oldest first."""
 
     directory: str
     segments: Sequence[str]
-    #: The streams that may lack events, each as domain, controller, incarnation and lane.
+    #: The streams that may be pruned, as (domain, controller, incarnation, lane).
     streams: Sequence[tuple[str, str, int, int]]
-    #: By domain.
-    cutoffs: Mapping[str, Cutoff]
+    #: The retention cutoffs, keyed by domain.
+    cutoffs: Mapping[str, RetentionCutoff]
 
     def to_json(self) -> bytes:
-        """Returns the job as it is passed to the process."""
+        """Serializes the job for the worker process."""
         return json.dumps(asdict(self)).encode()
 
     @classmethod
-    def from_json(cls, text: bytes) -> Job:
-        """Returns the job that was passed to the process."""
+    def from_json(cls, text: bytes) -> PruningJob:
+        """Parses a job that was serialized with `to_json`."""
         fields = json.loads(text)
-        cutoffs = {domain: Cutoff(**cutoff) for domain, cutoff in fields.pop("cutoffs").items()}
+        cutoffs = {
+            domain: RetentionCutoff(**cutoff) for domain, cutoff in fields.pop("cutoffs").items()
+        }
         return cls(**fields, cutoffs=cutoffs)
 
 
-def run_job(job: Job) -> int:
-    """Writes the shortened segments, and returns the number of removed events. Raises `OSError` and `LogCorrupt`."""
+def run_job(job: PruningJob) -> int:
+    """Writes the pruned segments and returns the number of removed events. Raises `OSError` and `LogCorrupt`."""
     directory = ArchiveDirectory(Path(job.directory))
     segments = [directory.at(name) for name in job.segments]
     streams = {
@@ -73,35 +75,36 @@ def run_job(job: Job) -> int:
         for domain, controller, incarnation, lane in job.streams
     }
 
-    def is_old(stream: StreamId, event: event_pb2.Event, aspect: Aspect, time_ms: int) -> bool:
+    def is_expired(stream: StreamId, event: event_pb2.Event, aspect: Aspect, time_ms: int) -> bool:
         cutoff = job.cutoffs[stream.domain]
         is_report = aspect in REPORTED_ASPECTS
         return time_ms < (cutoff.reports_ms if is_report else cutoff.state_ms)
 
-    superseded = SupersededEventFinder(streams.__contains__, is_old)
+    superseded = SupersededEventFinder(streams.__contains__, is_expired)
     for segment in reversed(segments):
         for commit in reversed(directory.read(segment).commits):
             superseded.scan(event_pb2.Commit.FromString(commit))
-    for parts, commits in _joined(directory, segments, superseded.events):
+    for parts, commits in _prune_and_merge(directory, segments, superseded.events):
         remaining = [
-            (each.offset, each.SerializeToString()) for each in compact_commits(commits, {})
+            (pruned_commit.offset, pruned_commit.SerializeToString())
+            for pruned_commit in compact_commits(commits, {})
         ]
         directory.write(build_pruned_segment(parts, remaining), remaining)
     return sum(map(len, superseded.events.values()))
 
 
-def _joined(
+def _prune_and_merge(
     directory: ArchiveDirectory,
     segments: Sequence[Segment],
     superseded: Mapping[StreamId, set[int]],
 ) -> Iterator[tuple[list[Segment], list[event_pb2.Commit]]]:
-    """Yields the remaining commits in groups that fit into one segment, each with its source segments."""
+    """Prunes the segments, and yields (source segments, pruned commits) groups that each fit in one segment."""
     parts: list[Segment] = []
     commits: list[event_pb2.Commit] = []
     size = 0
     for segment in segments:
-        read = map(event_pb2.Commit.FromString, directory.read(segment).commits)
-        remaining = compact_commits(read, superseded)
+        original_commits = map(event_pb2.Commit.FromString, directory.read(segment).commits)
+        remaining = compact_commits(original_commits, superseded)
         remaining_bytes = sum(commit.ByteSize() for commit in remaining)
         if parts and size + remaining_bytes > SEGMENT_BYTES:
             yield parts, commits
@@ -114,5 +117,5 @@ def _joined(
 
 if __name__ == "__main__":
     os.nice(NICENESS)
-    gc.disable()  # Events have no cycles, and the process ends soon.
-    sys.stdout.write(str(run_job(Job.from_json(sys.stdin.buffer.read()))))
+    gc.disable()  # Events have no reference cycles, and the process is short-lived.
+    sys.stdout.write(str(run_job(PruningJob.from_json(sys.stdin.buffer.read()))))

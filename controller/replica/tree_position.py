@@ -1,6 +1,6 @@
-"""Compares the tree in the settings with the tree in the log. Edited settings cannot give a domain another parent.
+"""Checks the configured parent against the log, so that editing the configuration cannot reparent a domain.
 
-A running replica notes its position in a file, so that `check` needs no log.
+A running replica caches its position in a file, so that `souverix-controller check` does not have to open the log.
 """
 
 from __future__ import annotations
@@ -21,40 +21,43 @@ _log = logging.getLogger(__name__)
 
 FILE_NAME = "position.json"
 
-#: The cure for a domain that somebody has put below another parent in the settings.
-MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixctl federation move` above both"
+#: The hint shown when the configured parent has been changed.
+MOVE_ADVICE = (
+    "A domain's parent cannot be changed; to move a site, run `souverixctl federation move` at a common "
+    "ancestor of the old and new parents"
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
-    """Where a log has its controller in the tree."""
+class TreePosition:
+    """A controller's position in the domain tree, according to its log."""
 
     domain: str
-    #: The controller above. Empty: this is the root.
+    #: The parent controller's ID, or empty for the root.
     parent_controller: str
 
 
-def position_in(state: FederationState, domain: str) -> Position | None:
+def find_tree_position(state: FederationState, domain: str) -> TreePosition | None:
     """Returns the position of a domain's controller, or None before its first contact with the parent."""
     table = state.authority
     path = table.path_of(domain)
     if path is None:
         return None
-    above = table.controllers_above(path[-2]) if len(path) > 1 else ()
-    return Position(domain, next(iter(above), ""))
+    ancestors = table.controllers_above(path[-2]) if len(path) > 1 else ()
+    return TreePosition(domain, next(iter(ancestors), ""))
 
 
 def check_parent(config: ControllerConfig, state: FederationState) -> None:
-    """Raises `ConfigError` if the settings name another parent than the log."""
-    position = position_in(state, config.controller.domain)
+    """Raises `ConfigError` if the configured parent differs from the parent recorded in the log."""
+    position = find_tree_position(state, config.controller.domain)
     for problem in _parent_problems(config, position) if position else ():
         raise ConfigError(problem)
 
 
 def position_problems(config: ControllerConfig) -> Iterator[str]:
-    """Yields what contradicts the position that this replica has noted last, each with its cure. Only reads."""
+    """Yields an error message for each mismatch between the configuration and the cached position."""
     try:
-        position = Position(**json.loads(_file_of(config).read_bytes()))
+        position = TreePosition(**json.loads(_position_path(config).read_bytes()))
     except (OSError, ValueError, TypeError):
         return
     if position.domain != config.controller.domain:
@@ -62,19 +65,26 @@ def position_problems(config: ControllerConfig) -> Iterator[str]:
     yield from _parent_problems(config, position)
 
 
-def _parent_problems(config: ControllerConfig, position: Position) -> Iterator[str]:
-    named, logged = config.parent.controller if config.parent else "", position.parent_controller
-    if named != logged and (named or config.trust.genesis):
-        cure = f"Name {logged} and its addresses again" if logged else "Remove [parent]"
+def _parent_problems(config: ControllerConfig, position: TreePosition) -> Iterator[str]:
+    configured_parent, recorded_parent = (
+        config.parent.controller if config.parent else "",
+        position.parent_controller,
+    )
+    if configured_parent != recorded_parent and (configured_parent or config.trust.genesis):
+        remedy = (
+            f"Set [parent] back to {recorded_parent} and its addresses"
+            if recorded_parent
+            else "Remove [parent]"
+        )
         yield (
-            f"the settings put {position.domain} below {named or 'no controller'}, but its log has it below "
-            f"{logged or 'none'}. {cure}, and keep the certificates of before. {MOVE_ADVICE}"
+            f"the configured parent of {position.domain} is {configured_parent or 'none'}, but the event log "
+            f"records {recorded_parent or 'none'}. {remedy}, and keep the previous certificates. {MOVE_ADVICE}"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class PositionRecorder:
-    """Keeps the file of one replica current. `replayed` waits until its log is replayed."""
+    """Keeps a replica's position file up to date. `replayed` waits for the initial log replay."""
 
     config: ControllerConfig
     state: FederationState
@@ -82,27 +92,30 @@ class PositionRecorder:
     replayed: Callable[[], Awaitable[None]]
 
     async def run(self) -> None:
-        """Runs until cancelled. A failure is only logged, because nothing but `check` reads the file."""
+        """Updates the file until cancelled. Failures are only logged, because only `check` reads the file."""
         await self.replayed()
-        noted, changed = None, asyncio.Event()
+        saved_position, changed = None, asyncio.Event()
 
-        def note(applied: Applied) -> None:
+        def on_commit(applied: Applied) -> None:
             if applied.authority_changed:
                 changed.set()
 
-        with self.changes.listen(note):
+        with self.changes.listen(on_commit):
             while True:
-                position = position_in(self.state, self.config.controller.domain)
-                if position is not None and position != noted:
+                position = find_tree_position(self.state, self.config.controller.domain)
+                if position is not None and position != saved_position:
                     data = json.dumps(asdict(position)).encode()
                     try:
-                        await asyncio.to_thread(write_durably, _file_of(self.config), data)
-                        noted = position
+                        await asyncio.to_thread(write_durably, _position_path(self.config), data)
+                        saved_position = position
                     except OSError as error:
-                        _log.warning("failed to persist the position", extra={"error": str(error)})
+                        _log.warning(
+                            "failed to persist the controller's position in the domain tree",
+                            extra={"error": str(error)},
+                        )
                 await changed.wait()
                 changed.clear()
 
 
-def _file_of(config: ControllerConfig) -> Path:
+def _position_path(config: ControllerConfig) -> Path:
     return config.controller.data_dir / FILE_NAME

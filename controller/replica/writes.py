@@ -1,6 +1,7 @@
-"""The path of every client write: permission, idempotency, authority, decision, audit, commit, durability, receipt.
+"""The client write path: authorization, deduplication, routing, drafting, audit, commit, durability and receipt.
 
-The service defines what a write contains. `federation/rules/authority.py` decides where it may be made.
+The calling service defines the content of a write. `federation/rules/authority.py` decides which controller executes
+it.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRou
 from controller.fleet.audit.entries import audit_drafts, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.twin.freshness import Reach
-from controller.replica.arrivals import Arrivals
-from controller.replica.durability import Durability, Position
+from controller.replica.arrivals import WriteArrivalWaiter
+from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
 from federation.errors import (
     DomainOutOfScope,
@@ -45,8 +46,8 @@ MAX_REQUEST_ID_BYTES = 128
 #: Maximum wait for a higher durability level when the caller sets no deadline.
 DEFAULT_DURABILITY_WAIT_S = 30.0
 
-#: gRPC status codes with which another controller refuses a write. After any other code, the write may have been made.
-_REFUSALS = frozenset(
+#: gRPC status codes that prove a forwarded write was rejected. With any other code, it may have been applied.
+_REJECTION_CODES = frozenset(
     code.value[0]
     for code in (
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -63,14 +64,23 @@ class Forwarder(Reach, Protocol):
     """Forwards writes to other controllers over the sync links."""
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
-        """Returns the serialised response of the other controller.
+        """Forwards a write and returns the serialised response.
 
-        Raises `ForwardedStatus`, `ServiceError`, and `NoRoute` when the write did not arrive there.
+        Args:
+            controller: The ID of the controller that should execute the write.
+            method: The full gRPC method name.
+            request: The serialised request.
+            caller: The original caller's identity and deadline.
+
+        Raises:
+            ForwardedStatus: If the remote controller returned an error.
+            NoRoute: If the write never reached that controller.
+            ServiceError: If forwarding failed for another reason.
         """
 
 
 class WriteContext(NamedTuple):
-    """What a service drafts its events with: the proposal, and the principal and request id of the call."""
+    """The context in which a service drafts events: the proposal, the principal and the request ID."""
 
     proposal: Proposal
     principal: str
@@ -78,16 +88,16 @@ class WriteContext(NamedTuple):
     request_id: str = ""
     #: Digest of the request's method and content; empty without a request_id.
     request_digest: bytes = b""
-    #: Checks the drafts so far against the rules of their kinds. A batch calls it after each item, so that items are
-    #: refused one by one. None: the write does not come from a client.
+    #: Validates the events drafted so far. A batch calls this after each item, so that items can fail individually.
+    #: None for writes that do not come from a client.
     check_rules: Callable[[WriteContext], None] | None = None
-    #: True if the controller is cut off from its parent, and may decide only what its autonomy allows.
+    #: True if the controller is disconnected from its parent and is restricted by its autonomy flags.
     is_bound: bool = False
-    #: Adds details that the written facts do not show to the audit entry of a client's write.
+    #: Adds details to the write's audit entry that are not evident from its events.
     add_audit_details: Callable[[dict[str, str]], None] = lambda _: None
 
     def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
-        """Drafts one event of this request."""
+        """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`."""
         return self.proposal.write(
             domain,
             subject,
@@ -101,7 +111,7 @@ class WriteContext(NamedTuple):
 
 
 class WriteCall(NamedTuple):
-    """One client's write."""
+    """A write request from a client."""
 
     caller: Caller
     #: Full method name, such as "/souverix.v1.PolicyService/UpdatePolicy": for audit and for forwarding.
@@ -110,27 +120,27 @@ class WriteCall(NamedTuple):
     domain: str
     #: The written resource, for audit, such as "domains/edge-zone-a1/policies/p1".
     resource: str
-    #: False: the write is made here, whoever is the master-of-record.
+    #: If false, the write is executed locally even if another controller is the master-of-record.
     needs_authority: bool
-    #: Drafts the events. Raises a core error to refuse the write.
+    #: Drafts the events, or raises a federation error to reject the write.
     decide: Callable[[WriteContext], None]
     request_id: str = ""
     validate_only: bool = False
     durable_at: str = ""
-    #: Masters-of-record that this write could not reach, because a link further on is down.
+    #: Masters-of-record that this write failed to reach because a link along the route is down.
     unreachable_masters: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Executed:
-    """The write was made, or only validated, here."""
+class LocalWriteResult:
+    """The result of a write that was executed or validated locally."""
 
     receipt: receipt_pb2.WriteReceipt
 
 
 @dataclass(frozen=True, slots=True)
-class Forwarded:
-    """The write was made by the master-of-record. Holds its serialised response."""
+class ForwardedWriteResult:
+    """The master-of-record's serialised response to a forwarded write."""
 
     response: bytes
 
@@ -139,7 +149,7 @@ class _Decision(NamedTuple):
     forward_to: str = ""
     repeated: bool = False
     unconfirmed: bool = False
-    positions: tuple[Position, ...] = ()
+    positions: tuple[EventPosition, ...] = ()
     closed_conflicts: tuple[receipt_pb2.ClosedConflict, ...] = ()
 
 
@@ -150,12 +160,12 @@ class Writer:
         self,
         state: FederationState,
         journal: Callable[[], Journal],
-        durability: Durability,
+        durability: DurabilityTracker,
         forwarder: Forwarder,
         own_domain: str,
         telemetry: Telemetry = OFF,
         authorizer: Authorizer | None = None,
-        arrivals: Arrivals | None = None,
+        arrivals: WriteArrivalWaiter | None = None,
     ) -> None:
         self._arrivals = arrivals
         self._authorizer = authorizer
@@ -167,22 +177,22 @@ class Writer:
         self._own_domain = own_domain
         self._forwarded = ForwardedRequests()
 
-    async def execute(self, call: WriteCall) -> Executed | Forwarded:
-        """Makes the write, or forwards it to the master-of-record.
+    async def execute(self, call: WriteCall) -> LocalWriteResult | ForwardedWriteResult:
+        """Executes the write locally, or forwards it to the master-of-record.
 
-        Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
-        Raises `InvalidWrite` if `request_id` or `durable_at` is invalid.
+        Raises `InvalidWrite` if `request_id` or `durable_at` is invalid. Also raises federation errors, journal errors,
+        `ServiceError` and `ForwardedStatus`.
         """
         if len(call.request_id.encode()) > MAX_REQUEST_ID_BYTES:
             raise InvalidWrite(f"request_id is longer than {MAX_REQUEST_ID_BYTES} bytes")
         if not call.request_id.isprintable():
-            raise InvalidWrite("request_id holds control characters; letters and digits are enough")
+            raise InvalidWrite("request_id must not contain control characters")
         levels = self._levels()
         if call.durable_at and call.durable_at not in levels:
             raise InvalidField(
                 "durable_at",
-                f"{call.durable_at[:64]!r} is not on the path of this controller's domain; one of "
-                f"{', '.join(levels)} may be named",
+                f"{call.durable_at[:64]!r} is not this controller's domain or one of its ancestors; "
+                f"valid values: {', '.join(levels)}",
             )
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
@@ -193,65 +203,69 @@ class Writer:
         decision = committed.value
         if decision.forward_to:
             try:
-                return Forwarded(await self._forward_and_wait(call, decision.forward_to))
+                return ForwardedWriteResult(await self._forward_and_wait(call, decision.forward_to))
             except NoRoute:
-                # No controller made the write. Decide again, as if the link to the next controller were down.
+                # The write was not executed anywhere. Route it again, treating that controller as unreachable.
                 unreachable = (*call.unreachable_masters, decision.forward_to)
                 return await self.execute(call._replace(unreachable_masters=unreachable))
         offset = committed.offset
         if decision.repeated:
             decision, offset = self._original_outcome(call)
         await self._wait_durable(call, decision.positions)
-        return Executed(self._receipt(call, journal, decision, offset, levels))
+        return LocalWriteResult(self._receipt(call, journal, decision, offset, levels))
 
     def _decide_in(
         self, trace: str, call: WriteCall, journal: Journal, proposal: Proposal
     ) -> _Decision:
-        """Runs the decision in the trace of its write, because the journal's task has no trace."""
+        """Runs `_decide` within the write's trace, because the journal task has no trace context."""
         if not trace:
             return self._decide(call, journal, proposal)
         with self._telemetry.span("write.decide", parent=trace):
             return self._decide(call, journal, proposal)
 
-    async def _forward_and_wait(self, call: WriteCall, master: str) -> bytes:
-        """Forwards the write and returns the response. If the client called this controller directly, waits first until
-        the written events are in effect here.
+    async def _forward_and_wait(self, call: WriteCall, master_of_record: str) -> bytes:
+        """Forwards the write and returns the response.
+
+        If the client called this controller directly, first waits for the write's events to be applied locally.
         """
-        began_s = time.monotonic()
-        response = await self._forward(call, master)
+        started_s = time.monotonic()
+        response = await self._forward(call, master_of_record)
         if self._arrivals is None or call.caller.via:
             return response
         remaining_s = call.caller.remaining_s
         if remaining_s is not None:
-            remaining_s = max(0.0, remaining_s - (time.monotonic() - began_s))
+            remaining_s = max(0.0, remaining_s - (time.monotonic() - started_s))
         with self._telemetry.span(
-            "write.arrival", attributes={"souverix.master_of_record": master}
+            "write.arrival", attributes={"souverix.master_of_record": master_of_record}
         ):
             return await self._arrivals.wait_for_write(call.method, response, remaining_s)
 
-    async def _forward(self, call: WriteCall, master: str) -> bytes:
-        """Forwards the write to the master-of-record, and records this, so that it is not also executed here."""
-        request = (call.caller.principal, call.request_id)
-        self._forwarded.sending(request, master)
+    async def _forward(self, call: WriteCall, master_of_record: str) -> bytes:
+        """Forwards the write to the master-of-record, and tracks it so that a retry is not also executed locally."""
+        request_key = (call.caller.principal, call.request_id)
+        self._forwarded.sending(request_key, master_of_record)
         try:
             with self._telemetry.span(
-                "write.forward", kind="CLIENT", attributes={"souverix.master_of_record": master}
+                "write.forward",
+                kind="CLIENT",
+                attributes={"souverix.master_of_record": master_of_record},
             ):
                 return await self._forwarder.forward(
-                    master, call.method, call.request.SerializeToString(), call.caller
+                    master_of_record, call.method, call.request.SerializeToString(), call.caller
                 )
         except ServiceError as error:
             if error.reason != OUTCOME_UNKNOWN:
-                self._forwarded.not_executed(request)
+                self._forwarded.not_executed(request_key)
             raise
         except ForwardedStatus as error:
-            if error.code in _REFUSALS:
-                self._forwarded.not_executed(request)
+            if error.code in _REJECTION_CODES:
+                self._forwarded.not_executed(request_key)
             raise
 
     def _check_forwarder(self, call: WriteCall) -> None:
-        """Raises `DomainOutOfScope` if a controller forwarded a write for a domain outside its subtree: it may speak for its
-        users only within its subtree.
+        """Raises `OutOfReach` if a controller forwarded a write for a domain outside its own subtree.
+
+        A controller is trusted to act on behalf of its users only within that subtree.
         """
         if not call.caller.via:
             return
@@ -259,8 +273,8 @@ class Writer:
         domain = self._state.authority.domain_served_by(first_hop)
         if domain is None or not self._state.authority.is_within(call.domain, domain):
             raise DomainOutOfScope(
-                f"{first_hop} forwarded a write of domain {call.domain}, which is not in its subtree; ask "
-                f"{self._own_domain}'s controller directly",
+                f"{first_hop} cannot forward a write for domain {call.domain}, which is outside its "
+                f"subtree; send the request directly to the controller of {self._own_domain}",
                 domain=call.domain,
             )
 
@@ -268,10 +282,10 @@ class Writer:
         self._check_forwarder(call)
         if self._authorizer is not None:
             self._authorizer.check_domain(call.method, call.caller, call.domain)
-        earlier = proposal.earlier_request(call.caller.principal, call.request_id)
+        earlier_digest = proposal.earlier_request(call.caller.principal, call.request_id)
         digest = request_digest(call.method, call.request) if call.request_id else b""
-        if earlier is not None:
-            check_repeat(earlier, call.request_id, digest)
+        if earlier_digest is not None:
+            require_same_request(earlier_digest, call.request_id, digest)
             return _Decision(repeated=True)
         unconfirmed = False
         if call.needs_authority:
@@ -293,48 +307,60 @@ class Writer:
         )
         call.decide(context)
         drafts = proposal.drafts_since(mark)
-        closed = tuple(_closed_conflict(s.domain, write) for s, write in drafts if write.resolves)
+        closed_conflicts = tuple(
+            _build_closed_conflict(stream.domain, write)
+            for stream, write in drafts
+            if write.resolves
+        )
         # Only the last sequence number of each stream is needed: it covers those before it.
-        positions = tuple({s: write.sequence for s, write in drafts}.items())
+        positions = tuple({stream: write.sequence for stream, write in drafts}.items())
         if call.validate_only:
             proposal.revert(mark)
-            return _Decision(unconfirmed=unconfirmed, closed_conflicts=closed)
+            return _Decision(unconfirmed=unconfirmed, closed_conflicts=closed_conflicts)
         if positions:
             record = call.caller.audit_record(call.method, call.request, details=details or None)
             record.resource, record.request_id = call.resource, call.request_id
             if unconfirmed:
                 record.reason = "UNCONFIRMED"
             audit_drafts(proposal, mark, record, call.domain)
-        return _Decision(unconfirmed=unconfirmed, positions=positions, closed_conflicts=closed)
+        return _Decision(
+            unconfirmed=unconfirmed, positions=positions, closed_conflicts=closed_conflicts
+        )
 
     def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
         table = self._state.authority
         record = table.records.get(call.domain)
         controller = journal.identity.controller
-        master = record.master_of_record if record is not None else ""
-        link_up = master not in (
+        master_of_record = record.master_of_record if record is not None else ""
+        link_up = master_of_record not in (
             "",
             controller,
             *call.unreachable_masters,
-        ) and self._forwarder.link_up(master)
+        ) and self._forwarder.link_up(master_of_record)
         return table.decide_write(controller, self._own_domain, call.domain, link_up=link_up)
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
-        """Raises `ServiceError` if the write was forwarded and its outcome is unknown: it could be executed twice."""
-        master = self._forwarded.master_of((call.caller.principal, call.request_id))
-        if master is not None:
+        """Raises `ServiceError` if an earlier attempt was forwarded and may have been executed remotely."""
+        master_of_record = self._forwarded.master_of((call.caller.principal, call.request_id))
+        if master_of_record is not None:
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE,
                 OUTCOME_UNKNOWN,
-                f"request_id {call.request_id!r} was forwarded to {master} before the link went down, and may have "
-                "been executed there; repeat it when the link is up, or use a new request_id for a new write",
-                {"domain": call.domain, "master_of_record": master, "request_id": call.request_id},
+                f"request_id {call.request_id!r} was forwarded to {master_of_record} before the link went down, "
+                "and may have been executed there; retry when the link is up, or use a new "
+                "request_id for a new write",
+                {
+                    "domain": call.domain,
+                    "master_of_record": master_of_record,
+                    "request_id": call.request_id,
+                },
                 retry_after_ms=1000,
             )
 
     def _original_outcome(self, call: WriteCall) -> tuple[_Decision, int | None]:
-        """Returns what a repeated request did the first time, and the offset of its commit. That may be the commit of
-        the repeat itself.
+        """Returns the outcome and commit offset of the original request for a duplicate.
+
+        The original may be in the same batch as the duplicate.
         """
         outcome = self._state.requests.get((call.caller.principal, call.request_id))
         if outcome is None:
@@ -342,11 +368,11 @@ class Writer:
         positions = self._state.positions_at(outcome.stream, outcome.offset)
         return _Decision(repeated=True, positions=positions), outcome.offset
 
-    async def _wait_durable(self, call: WriteCall, positions: Sequence[Position]) -> None:
+    async def _wait_durable(self, call: WriteCall, positions: Sequence[EventPosition]) -> None:
         if not call.durable_at or call.durable_at == self._own_domain or not positions:
             return
         remaining_s = call.caller.remaining_s
-        # Keep back a tenth of the caller's time, so that the receipt still arrives before the deadline.
+        # Reserve 10% of the remaining time for delivering the receipt.
         timeout_s = (
             DEFAULT_DURABILITY_WAIT_S if remaining_s is None else max(0.0, remaining_s * 0.9)
         )
@@ -388,39 +414,40 @@ class Writer:
         return list(reversed(path)) if path else [self._own_domain]
 
 
-def _closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConflict:
+def _build_closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConflict:
     conflict_id = compute_conflict_id(Key(domain, write.subject, write.aspect), write.resolves)
     return receipt_pb2.ClosedConflict(
         name=f"conflicts/{conflict_id}", resource=audit_resource_name(domain, write.subject)
     )
 
 
-def fill_positions(receipt: receipt_pb2.WriteReceipt, positions: Sequence[Position]) -> None:
-    """Adds the positions of written events to a receipt. Its controller is the origin of the streams."""
+def fill_positions(receipt: receipt_pb2.WriteReceipt, positions: Sequence[EventPosition]) -> None:
+    """Adds event positions to a receipt. All streams must originate from the receipt's controller."""
     for stream, sequence in positions:
         lane: Any = int(stream.lane)
         receipt.positions.add(domain=stream.domain, lane=lane, sequence=sequence)
 
 
 def item_request_id(batch_id: str, node_id: str) -> str:
-    """Returns the request id of one item of a batch. It differs from all ids of callers, which must be printable."""
+    """Derives the request ID for a batch item. The newline prevents collisions with client IDs, which are printable."""
     return f"{batch_id}\n{node_id}"
 
 
 def caller_request_id(request_id: str) -> str:
-    """Returns the id that the caller gave: for an item of a batch, that of the batch."""
+    """Returns the client-supplied part of a request ID, removing any batch item suffix."""
     return request_id.partition("\n")[0]
 
 
-def check_repeat(earlier: bytes, request_id: str, digest: bytes) -> None:
-    """Raises `RequestIdReused` if the request id was used before for a request with another digest.
+def require_same_request(earlier_digest: bytes, request_id: str, digest: bytes) -> None:
+    """Raises `RequestIdReused` if the request ID was previously used for a request with a different digest.
 
-    The refusal reveals nothing about that request: a caller of the same name may have made it in another domain.
+    The error reveals nothing about the earlier request, which may belong to a user with the same name in another
+    domain.
     """
-    if earlier != digest:
+    if earlier_digest != digest:
         raise RequestIdReused(
-            f"request_id {request_id!r} was used for another request; nothing was changed: use a new id for each "
-            "request, and an old one only to repeat the very same",
+            f"request_id {request_id!r} was already used for a different request; nothing was "
+            "changed. Use a new ID unless you are retrying an identical request",
             request_id=request_id,
         )
 
@@ -428,9 +455,9 @@ def check_repeat(earlier: bytes, request_id: str, digest: bytes) -> None:
 def audit_override(
     context: WriteContext, caller: Caller, domains: Iterable[str], resource: str, reason: str
 ) -> None:
-    """Audits a client's `reason` for changing nodes in spite of their constraints or a freeze."""
+    """Records in the audit log of each of `domains` the caller's `reason` for overriding constraints or a freeze."""
     record = caller._replace(justification=reason).audit_record(
         "constraints.overridden", resource=resource, message=reason, request_id=context.request_id
     )
-    # The entry of the call has the changes.
+    # The changes themselves are recorded in the request's own audit entry.
     audit_in_domains(context.proposal, record, domains)

@@ -9,9 +9,9 @@ from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ContentNotCopied
 from controller.fleet.node_flags import HAS_BLOBS, may_be
-from controller.replica.additions import why_incomplete
-from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunks_in
-from controller.replica.owners import Owned
+from controller.replica.additions import incomplete_reason
+from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.restricted_data import check_reader
@@ -46,7 +46,7 @@ class BlobDownloads(Part):
         domain, reference, is_available = await self._find(request.digest, sees)
         if not is_available:
             raise self._not_found(request.digest, domain)
-        chunks = chunks_in(reference) if reference is not None else [request.digest]
+        chunks = chunk_digests(reference) if reference is not None else [request.digest]
         size = reference.size_bytes if reference is not None else 0
         if reference is not None and request.offset > size:
             raise InvalidField("offset", f"{request.offset} is beyond the value's {size} bytes")
@@ -80,7 +80,7 @@ class BlobDownloads(Part):
         referring_domain = ""
         for domain, reference in _references_to(self._state, digest, sees):
             if not await self._blobs.missing_for_owners(
-                Owned(domain, d) for d in chunks_in(reference)
+                ContentClaim(domain, d) for d in chunk_digests(reference)
             ):
                 return domain, reference, True
             referring_domain = domain
@@ -97,7 +97,7 @@ class BlobDownloads(Part):
                 digest=digest,
                 domain=restricted_by,
             )
-        if why := why_incomplete(self._blobs.additions):
+        if why := incomplete_reason(self._blobs.additions):
             return ContentNotCopied(digest, why)
         return NotFound(
             f"{digest} is not held here for a domain that you may read, or not whole; ask the controller of the node "

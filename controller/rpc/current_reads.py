@@ -26,7 +26,7 @@ from controller.eventlog.errors import LogError
 from controller.readmodel.fields import field_of
 from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import asks_for_past
 from federation.state.state import FederationState
@@ -168,7 +168,7 @@ class CurrentReads:
         """Returns the time up to which the requested domains are known here, in ms, why it is not now, and which of
         them are unreachable. Returns None if they are current.
         """
-        freshness, replica = freshness_of(self._replica), self._replica
+        freshness, replica = current_freshness(self._replica), self._replica
         if self._freshness.is_stale:
             return freshness.known_ms, Cause.LOG, []
         own_domain = replica.config.controller.domain
@@ -217,7 +217,7 @@ class CurrentReads:
         self, method: str, request: Any, scope: ScopeRule, sees: DomainVisibility
     ) -> None:
         """Refuses the read if a requested domain, or one that governs it, may have changes that are not known here."""
-        state, freshness = self._replica.state, freshness_of(self._replica)
+        state, freshness = self._replica.state, current_freshness(self._replica)
         requested = requested_domains(
             scope, request, state, self._replica.config.controller.domain, sees
         )
@@ -240,7 +240,7 @@ class CurrentReads:
 
     def _refusal(self) -> ServiceError:
         replica = self._replica.config.controller.replica
-        as_of = _format_time(freshness_of(self._replica).known_ms)
+        as_of = _format_time(current_freshness(self._replica).known_ms)
         return ServiceError(
             grpc.StatusCode.UNAVAILABLE,
             "NOT_CURRENT",

@@ -26,10 +26,10 @@ from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.issuing import load_issuer
 from controller.replica.blobs import BlobStore
-from controller.replica.compaction import Compaction
+from controller.replica.compaction import LogCompactor
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.replica.retention import Retention
+from controller.replica.retention import ArchivePruner
 from controller.rpc.calls import RefusalAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
@@ -128,8 +128,10 @@ class Host:
         self.run_on_leader(self.relay_links)
 
         if isinstance(replica.log, ArchivedLog):
-            self.run_always(Compaction(replica, replica.log, int(config.log.budget_mib * 1024**2)))
-            self.run_always(Retention(replica, replica.log, config.history))
+            self.run_always(
+                LogCompactor(replica, replica.log, int(config.log.budget_mib * 1024**2))
+            )
+            self.run_always(ArchivePruner(replica, replica.log, config.history))
 
     # For features.
 

@@ -24,7 +24,7 @@ from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.lineage import EventRef, joined, refs_of, replaced_by
 from controller.readmodel.node_summary import summarise
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
@@ -448,7 +448,7 @@ def too_wide(limit: str, instead: str = "single nodes by GetNode") -> ServiceErr
 def freshness_at(replica: Replica, facts: PastFacts, time_ms: int) -> Freshness:
     """Returns the freshness of an answer about a past time, from the facts of that time."""
     own_domain = replica.config.controller.domain
-    unread_ms = max(0, time_ms - freshness_of(replica).known_ms)
+    unread_ms = max(0, time_ms - current_freshness(replica).known_ms)
     return Freshness(replica.state, own_domain, time_ms, past=facts, log_age_ms=unread_ms)
 
 

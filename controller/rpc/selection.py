@@ -14,7 +14,7 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Filter, Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.readmodel.subset import ROWS_PER_SLICE
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import columns_at, freshness_at, past_time_ms
 from controller.rpc.scopes import asks_for_past
@@ -56,7 +56,7 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
         facts, freshness = past, freshness_at(replica, past, time_ms)
     else:
         await replica.nodes.caught_up()
-        facts, freshness, columns = replica.state, freshness_of(replica), replica.nodes.columns
+        facts, freshness, columns = replica.state, current_freshness(replica), replica.nodes.columns
     mask = columns.in_domains(set(domains))
     if matches is not None:
         mask &= matches(Snapshot(columns, freshness.now_ms, freshness.cut_off(domains)), ALL_ROWS)

@@ -12,7 +12,12 @@ from controller.auth.methods import create_response, method_for_request
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts
 from controller.replica.replica import Replica
-from controller.replica.writes import Executed, Forwarded, WriteCall, WriteContext
+from controller.replica.writes import (
+    ForwardedWriteResult,
+    LocalWriteResult,
+    WriteCall,
+    WriteContext,
+)
 from controller.rpc.request_fields import check_enums
 from controller.rpc.rules.severity_checks import ReviewNeeded
 from controller.rpc.rules.table import RuleCheck
@@ -78,7 +83,7 @@ async def write(
             durable_at=request.durable_at,
         ),
     )
-    if isinstance(result, Forwarded):
+    if isinstance(result, ForwardedWriteResult):
         reply.ParseFromString(result.response)
         return reply
     if not previewed:
@@ -101,7 +106,7 @@ def _add_receipts(reply: Any, receipt: WriteReceipt, *, is_preview: bool) -> Non
 
 async def _execute(
     replica: Replica, reviews: dict[ReviewedRelease, str], call: WriteCall
-) -> Executed | Forwarded:
+) -> LocalWriteResult | ForwardedWriteResult:
     """Makes a write. Each repetition has reviewed at least one more of the releases that the request names."""
     while True:
         try:

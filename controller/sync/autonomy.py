@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 
 from controller.fleet.twin.hops import Hop, recorded_link
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
 from controller.sync.strategy import strategy_of
@@ -30,7 +30,7 @@ def is_bound(
     planned_absence_s = strategy_of(replica).planned_absence_s
     if not planned_absence_s:
         return True
-    freshness = freshness_of(replica)
+    freshness = current_freshness(replica)
     hop = Hop(config.controller.id, parent, record.domain)
     bundles = Ledger(config.controller.data_dir / BUNDLES_DIRECTORY).peer(parent)
     contact_ms = max(

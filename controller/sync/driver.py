@@ -17,8 +17,8 @@ from controller.errors.exceptions import AccessDenied, DataRestricted, JournalEr
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.fleet.connectivity.peer_links import InSyncPeriod
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
-from controller.replica.journal import Committed, Journal
-from controller.replica.owners import Owned
+from controller.replica.journal import CommitResult, Journal
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.comparing import StreamComparison
@@ -228,7 +228,7 @@ class SessionDriver:
         """Passes on an acknowledgement from a higher level."""
         self._execute(self.session.durable_above(domain, positions, monotonic_ms()))
 
-    def value_settled(self, chunk: Owned) -> None:
+    def value_settled(self, chunk: ContentClaim) -> None:
         """Tells the session that a chunk has arrived, or is lost. Events that name it may now be acknowledged."""
         self._execute(self.session.value_settled(chunk, monotonic_ms()))
 
@@ -373,7 +373,7 @@ class SessionDriver:
 
     async def _commit(
         self, receive: Callable[[Proposal], list[Receipt]], trace: str
-    ) -> Committed[list[Receipt]]:
+    ) -> CommitResult[list[Receipt]]:
         """Submits runs, and waits while the log is unavailable. The session stays open meanwhile, for local writes and
         for forwarded calls. Raises the errors of the journal.
         """

@@ -17,7 +17,7 @@ from controller.fleet.connectivity.peer_links import (
     with_latest,
 )
 from controller.replica.blobs import BlobStore
-from controller.replica.children import children_of
+from controller.replica.children import child_controllers
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.content.blobs import BlobExchange
@@ -310,7 +310,7 @@ class Links:
                     ",".join(self.parent_addresses.current),
                 )
             )
-        known = children_of(config, self._replica.state)
+        known = child_controllers(config, self._replica.state)
         for controller in sorted(known.keys() | self.children.keys()):
             driver = self.children.get(controller)
             domain = known.get(controller) or (driver.session.peer_domain if driver else "")

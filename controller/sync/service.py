@@ -12,7 +12,7 @@ import grpc
 from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import current_client
 from controller.errors.exceptions import JournalClosed
-from controller.replica.children import children_of
+from controller.replica.children import child_controllers
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
@@ -97,7 +97,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             return
         replay_limit = ReplayLimiter(self._replaying)
         config = self._replica.config
-        downstream = Downstream(config, children_of(config, self._replica.state))
+        downstream = Downstream(config, child_controllers(config, self._replica.state))
         session = downstream.session = Session(
             self._replica.state,
             Settings(
@@ -164,7 +164,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
 
     def _possible_peers(self) -> dict[str, str]:
         """Returns the children that may be at the other end: with TLS, the one that the certificate names."""
-        children = children_of(self._replica.config, self._replica.state)
+        children = child_controllers(self._replica.config, self._replica.state)
         client = current_client()
         if client is None:
             return children

@@ -71,7 +71,7 @@ class RunningReplica:
         await cancel_and_wait(self.task)
 
     async def stop_with_current_witness(self) -> None:
-        file = continuity.witness_in(self.config.controller.data_dir)
+        file = continuity.get_witness_file(self.config.controller.data_dir)
 
         def is_current() -> bool:
             guard = self.replica.continuity

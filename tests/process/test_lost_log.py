@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.replica.continuity import witness_in
+from controller.replica.continuity import get_witness_file
 from souverix.v1 import controller_pb2
 from tests import forked_programs
 from tests.process.ctl import Ctl
@@ -46,7 +46,7 @@ def stop(federation: LocalFederation, domain: str = ROOT) -> None:
     path.unlink(missing_ok=True)
     with federation.clients(domain) as client:
         client.create_policy(domain, f"at-{federation.processes[f'{domain}/r1'].pid}", "v1")
-    wait_until(witness_in(path.parent).load, "the witness")
+    wait_until(get_witness_file(path.parent).load, "the witness")
     federation.processes[f"{domain}/r1"].stop()
 
 

@@ -21,8 +21,8 @@ from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership
 from controller.eventlog.witness import Continuity, Witness
 from controller.features.replicas import moving
 from controller.readmodel.store.connections import StoreInUse
-from controller.replica.configured_log import locked, open_log, open_store
-from controller.replica.continuity import open_and_check, witness_in
+from controller.replica.configured_log import lock_data_dir, open_log, open_store
+from controller.replica.continuity import get_witness_file, open_and_check
 from tests.contract.log_steps import append_all, read_all
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
@@ -65,7 +65,7 @@ def with_log(config: ControllerConfig, **settings: Any) -> ControllerConfig:
 
 async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, Leadership]:
     """Opens a log as a replica does, and appends to it."""
-    witness = witness_in(config.controller.data_dir)
+    witness = get_witness_file(config.controller.data_dir)
     async with open_log(config) as log:
         head, continuity = await open_and_check(witness.load(), log, config)
         assert continuity is Continuity.SAME
@@ -206,5 +206,5 @@ async def test_the_log_of_a_running_controller_stays(
     old: ControllerConfig, new: ControllerConfig
 ) -> None:
     await serve(old, COMMITS[:3])
-    with locked(old.controller.data_dir), pytest.raises(StoreInUse):
+    with lock_data_dir(old.controller.data_dir), pytest.raises(StoreInUse):
         await move(new)

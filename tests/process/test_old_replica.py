@@ -26,7 +26,7 @@ from controller.config.sections import (
 )
 from controller.pki.signing import Ed25519Signer
 from controller.replica import log_freshness
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from controller.rpc import health
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
 from tests.etcd_process import EtcdProcess
@@ -125,7 +125,7 @@ async def test_a_replica_cut_from_its_log_says_how_old_it_is_and_refuses_current
     await asyncio.to_thread(etcd.start)
     root, signer = Ed25519Signer.generate(), Ed25519Signer.generate()
     signer.save(tmp_path / "key.pem")
-    genesis = make_genesis(root, signer, "global-control", "global")
+    genesis = create_genesis(root, signer, "global-control", "global")
     (tmp_path / "genesis.bin").write_bytes(genesis.SerializeToString())
     async with (
         TcpProxy("127.0.0.1", etcd.port) as link,

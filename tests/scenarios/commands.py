@@ -9,7 +9,7 @@ from itertools import pairwise
 from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
 from controller.replica.node_rules import check_autonomy
-from controller.replica.writes import WriteContext, check_repeat
+from controller.replica.writes import WriteContext, require_same_request
 from federation.errors import AuthorityError, FederationError
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, GENESIS
 from federation.events.chain import seal
@@ -192,7 +192,7 @@ class Commands:
         def decide(proposal: Proposal) -> bool:
             earlier = proposal.earlier_request(USER, request)
             if earlier is not None:
-                check_repeat(earlier, request, content)
+                require_same_request(earlier, request, content)
                 controller.tell(f"knows request {request}, and writes nothing")
                 return True
             link_up = self._is_linked(at, master)

@@ -13,7 +13,7 @@ from controller import app
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.main import main as controller_main
-from controller.replica.configured_log import locked, open_log
+from controller.replica.configured_log import lock_data_dir, open_log
 from souverix.formats.data_directory import FORMAT_FILE
 from souverix.node.errors import StateDirUnusable
 from souverix.node.storage.statedir import StateDir, open_to_read
@@ -71,7 +71,7 @@ async def test_a_controller_refuses_a_pre_release_directory(
     with pytest.raises(ConfigError, match=PRE_RELEASE):
         async with open_log(config):
             pass
-    with pytest.raises(ConfigError, match=PRE_RELEASE), locked(data_dir):
+    with pytest.raises(ConfigError, match=PRE_RELEASE), lock_data_dir(data_dir):
         pass
     assert snapshot(data_dir) == before
 

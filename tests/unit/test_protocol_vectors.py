@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from federation.events import aspects
 from federation.events.aspects import GENESIS
 from federation.events.chain import chain_start, seal_message
@@ -85,7 +85,7 @@ class Controller:
 
 
 def begin_federation(root: Controller) -> facts_pb2.Genesis:
-    genesis = make_genesis(ROOT_KEY, GLOBAL_KEY, root.identity.controller, GLOBAL)
+    genesis = create_genesis(ROOT_KEY, GLOBAL_KEY, root.identity.controller, GLOBAL)
     proposal = root.proposal(BEGIN_MS)
     proposal.write(GLOBAL, f"domains/{GLOBAL}", GENESIS, genesis, principal="controller:root")
     root.commit(proposal)

@@ -12,7 +12,7 @@ from typing import Any
 import tomlkit
 
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from souverix.v1 import authority_pb2, domain_pb2
@@ -232,7 +232,7 @@ class LocalLayout:
             self._keys[plan.controller].save(self.signing_key(plan.domain))
         self._root.save(self.root_key)
         root = self.plans[0]
-        genesis = make_genesis(
+        genesis = create_genesis(
             self._root, self._keys[root.controller], root.controller, root.domain
         )
         (self.directory / "genesis.bin").write_bytes(genesis.SerializeToString())

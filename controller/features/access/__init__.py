@@ -13,7 +13,7 @@ from controller.fleet.attention.signals import CaKeySignal, CertificateSignal
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.own_renewal import OwnRenewal
-from controller.replica.children import children_of
+from controller.replica.children import child_controllers
 from controller.rpc.host import Host
 from souverix.v1 import access_pb2, revocation_pb2
 
@@ -36,7 +36,7 @@ def install(host: Host) -> None:
     if host.issuer is not None and config.tls is not None and not config.tls.certificate:
         renewal = OwnRenewal(host.issuer, authenticator.credentials, replica.keys.store)
         host.run_always(renewal)
-    children = partial(children_of, config, host.replica.state)
+    children = partial(child_controllers, config, host.replica.state)
     certificates = HeldCertificates(config, authenticator, renewal, children).current
     host.signals.provide(CertificateSignal, certificates)
     host.add_gauges(CertificateExpiry(certificates).gauges)

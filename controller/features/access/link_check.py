@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.fleet.facts import home_of
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import ConnectionRejected, find_home
-from controller.replica.children import children_of
+from controller.replica.children import child_controllers
 from controller.replica.replica import Replica
 from souverix.trust.identity import Identity, Kind
 from souverix.v1 import access_pb2
@@ -22,7 +22,7 @@ def check_link(replica: Replica, caller: Identity) -> access_pb2.LinkCheck | Non
 
 def _why_no_child(replica: Replica, caller: Identity) -> str:
     config, state = replica.config, replica.state
-    if children_of(config, state).get(caller.name) != caller.domain:
+    if child_controllers(config, state).get(caller.name) != caller.domain:
         return (
             f"{caller.principal} of domain {caller.domain} is not a child of {config.controller.id}"
         )

@@ -33,7 +33,7 @@ from controller.features.attention.queue import Item
 from controller.fleet.attention.rules import KIND_NAMES
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.sync.backoff import Backoff
@@ -103,7 +103,7 @@ class Webhook:
         self._feed = feed
         self._settings = settings
         self._reader = ItemReader(
-            feed.queue, feed.weights, replica.state, lambda: freshness_of(replica)
+            feed.queue, feed.weights, replica.state, lambda: current_freshness(replica)
         )
         self._kinds = frozenset(settings.kinds or KIND_NAMES.values())
         self._announced = Announcements(receivers_pb2.WebhookRecord(), settings.delay_s)
@@ -172,7 +172,7 @@ class Webhook:
     def _items(self, now_ms: int) -> Iterator[Item]:
         """Yields the items that the receiver wants to know of, and that nobody has acknowledged or snoozed."""
         min_severity = SEVERITIES[self._settings.min_severity]
-        freshness = freshness_of(self._replica)
+        freshness = current_freshness(self._replica)
         for item in self._feed.queue.items():
             if (
                 item.severity >= min_severity

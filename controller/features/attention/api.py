@@ -25,7 +25,7 @@ from controller.features.attention.queue import Item
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.fields import check_id, check_text, id_in_name
-from controller.replica.node_rules import check_etag, freshness_of
+from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import Page, PageBudget, bad_token, encode_token, page_of, query_digest
@@ -81,7 +81,7 @@ class AttentionService(Part):
             total_size=len(selected),
             complete=is_past or self._feed.complete,
             unknown_kinds=UNKNOWN_KINDS if is_past else (),
-            as_of_time=timestamp(min(now_ms, freshness_of(self._replica).known_ms)),
+            as_of_time=timestamp(min(now_ms, current_freshness(self._replica).known_ms)),
         )
         if len(rest) > len(reply.items):
             score, id_ = rest[len(reply.items) - 1].order
@@ -147,7 +147,7 @@ class AttentionService(Part):
 
 
 def _present_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
-    return ItemReader(feed.queue, feed.weights, replica.state, lambda: freshness_of(replica))
+    return ItemReader(feed.queue, feed.weights, replica.state, lambda: current_freshness(replica))
 
 
 def _forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> Item:

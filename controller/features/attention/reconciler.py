@@ -13,7 +13,7 @@ from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.marks import ACTIVE_STATES, withdrawal
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import ATTENTION_MARK
 from federation.events.identifiers import Key
@@ -42,7 +42,7 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         for key in applied.of(ATTENTION_MARK):
             self.queue.add(key, RECHECK_S)
 
-    async def reconcile(self, key: Key[attention_pb2.AttentionMark]) -> Outcome:
+    async def reconcile(self, key: Key[attention_pb2.AttentionMark]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         mark = key.require(self.state)
         kind = KINDS.get(mark.kind)

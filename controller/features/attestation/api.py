@@ -28,10 +28,10 @@ from controller.fleet.resource import SingletonKind
 from controller.fleet.twin.fields import check_size, check_text, id_in_name
 from controller.nodelink.attestation_results import baseline_message
 from controller.replica.node_rules import (
-    domain_to_write,
-    freshness_of,
-    node_in,
-    required_node,
+    current_freshness,
+    require_node,
+    require_node_in_domain,
+    resolve_write_domain,
 )
 from controller.replica.writes import WriteContext
 from controller.rpc.blobs import check_digest
@@ -90,10 +90,10 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         """Demands a new statement from a node."""
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         check_text(request.reason, "reason")
-        domain = domain_to_write(self._state, subject, caller)
+        domain = resolve_write_domain(self._state, subject, caller)
 
         def decide(context: WriteContext) -> None:
-            node_in(context.proposal, subject, domain)
+            require_node_in_domain(context.proposal, subject, domain)
             _demand(context, domain, subject, request.reason)
 
         def show(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
@@ -114,11 +114,11 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         check_text(request.reason, "reason")
         if not request.reason.strip():
             raise InvalidField("reason", "is required: why is it in order?")
-        domain = domain_to_write(self._state, subject, caller)
+        domain = resolve_write_domain(self._state, subject, caller)
 
         def decide(context: WriteContext) -> None:
             proposal = context.proposal
-            node_in(proposal, subject, domain)
+            require_node_in_domain(proposal, subject, domain)
             attestation = _acceptable(proposal, domain, subject, request.measurements_digest)
             expected = resolve_attestation_policy(proposal, domain)
             registers = {each.register: each.value for each in attestation.registers}
@@ -141,7 +141,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             _demand(context, domain, subject, "measurements were accepted")
 
         def show(facts: Facts, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
-            now_ms = freshness_of(self._replica).now_ms
+            now_ms = current_freshness(self._replica).now_ms
             reply.attestation.CopyFrom(_attestation(facts, subject, domain, now_ms))
 
         return await write(self._replica, request, caller, domain, subject, decide, show)
@@ -151,8 +151,8 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
     ) -> attestation_pb2.GetAttestationResponse:
         """Returns the attestation state of a node."""
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
-        domain = required_node(self._state, subject).home.domain
-        now_ms = freshness_of(self._replica).now_ms
+        domain = require_node(self._state, subject).home.domain
+        now_ms = current_freshness(self._replica).now_ms
         return attestation_pb2.GetAttestationResponse(
             attestation=_attestation(self._state, subject, domain, now_ms)
         )

@@ -29,8 +29,8 @@ from controller.eventlog.port import Head
 from controller.features.backup.making import MAX_FILE_BYTES
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
-from controller.replica.configured_log import found_cluster, locked, open_log
-from controller.replica.continuity import IncarnationFile, witness_in
+from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_log
+from controller.replica.continuity import IncarnationFile, get_witness_file
 from souverix.formats.backup.layout import (
     BLOBS,
     CONFIGURATION,
@@ -113,7 +113,7 @@ async def restore(
         )
     head = Head(backup.commits, backup.log_hash, backup.log_nonce)
     with _exclusive_lock(identity.data_dir):
-        found_cluster(config)
+        bootstrap_cluster(config)
         async with open_log(config) as log:
             existing_head = await log.store.create(head)
             if existing_head != head:
@@ -143,7 +143,7 @@ async def restore_content(reader: BackupReader, config: ControllerConfig) -> Non
 
 def _forget_other_log(data_dir: Path, restored: Head) -> None:
     """Removes the witness of another log than the restored one. The controller would refuse to start without that."""
-    file = witness_in(data_dir)
+    file = get_witness_file(data_dir)
     witness = file.load()
     if witness is not None and witness.head.nonce != restored.nonce:
         # The other log has used sequence numbers of the stored incarnation.
@@ -213,7 +213,7 @@ class _Restore:
 def _exclusive_lock(data_dir: Path) -> Iterator[None]:
     """Excludes a running controller, and a second restore. Raises `RestoreRefused`."""
     try:
-        with locked(data_dir):
+        with lock_data_dir(data_dir):
             yield
     except StoreInUse as error:
         raise RestoreRefused(f"{data_dir} is in use: stop its controller first") from error

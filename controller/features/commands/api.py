@@ -32,9 +32,9 @@ from controller.fleet.commands.targets import resolve
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.twin.fields import check_text, id_in_name
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import check_etag, freshness_of
+from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
-from controller.replica.writes import WriteContext, audit_override, check_repeat
+from controller.replica.writes import WriteContext, audit_override, require_same_request
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.paging import listed
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
@@ -104,7 +104,9 @@ class CommandService(Part):
             if existing is not None:
                 # Commands are kept longer than request ids, so a repeat must be checked against the
                 # command.
-                check_repeat(existing.request_digest, request.request_id, context.request_digest)
+                require_same_request(
+                    existing.request_digest, request.request_id, context.request_digest
+                )
                 return
             for domain, fact in facts.items():
                 if request.override_constraints:
@@ -165,7 +167,7 @@ class CommandService(Part):
 
     async def _snapshot(self, domains: list[str]) -> Snapshot:
         await self._replica.nodes.caught_up()
-        return snapshot_of(self._replica, freshness_of(self._replica), domains)
+        return snapshot_of(self._replica, current_freshness(self._replica), domains)
 
     async def cancel_command(
         self, request: command_pb2.CancelCommandRequest, caller: Caller

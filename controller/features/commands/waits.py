@@ -13,7 +13,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from federation.events.aspects import LINK_STATE
 from souverix.formatting import format_exact_duration
@@ -40,7 +40,7 @@ class Forecaster:
     def __init__(self, replica: Replica, issue_ms: int) -> None:
         self._state = replica.state
         self._issue_ms = issue_ms
-        self._freshness: Freshness = freshness_of(replica)
+        self._freshness: Freshness = current_freshness(replica)
         # The last known modes count here, so no domain is given as unreachable.
         self._snapshot = Snapshot(replica.nodes.columns, self._freshness.now_ms, {})
 

@@ -47,8 +47,14 @@ from controller.readmodel.domain_summaries import (
     ScopeSums,
     cluster_state,
 )
-from controller.replica.children import why_reserved
-from controller.replica.node_rules import NEW_ID, OPERATE, check_autonomy, check_etag, freshness_of
+from controller.replica.children import id_reserved_reason
+from controller.replica.node_rules import (
+    NEW_ID_HINT,
+    OPERATE,
+    check_autonomy,
+    check_etag,
+    current_freshness,
+)
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import listed
@@ -405,7 +411,7 @@ class DomainMethods(Part):
             )
             return DomainReader(facts, freshness, past)
         if is_basic:
-            return DomainReader(self._state, freshness_of(replica), None)
+            return DomainReader(self._state, current_freshness(replica), None)
         summaries = await self._summaries.present(request, domains, sees)
         lags, usual = self._lags.latest, self._counts.usual
         return DomainReader(self._state, summaries.freshness, summaries, lags, usual)
@@ -449,10 +455,10 @@ def require_new(facts: Facts, domain: str, parent: str) -> None:
         raise AlreadyExists(
             f"{subject} is taken, or was once; ids are never used again",
             subject=subject,
-            next_step=NEW_ID,
+            next_step=NEW_ID_HINT,
         )
-    if reserved := why_reserved(state, domain, parent):
-        raise AlreadyExists(reserved, subject=subject, next_step=NEW_ID)
+    if reserved := id_reserved_reason(state, domain, parent):
+        raise AlreadyExists(reserved, subject=subject, next_step=NEW_ID_HINT)
 
 
 def require_depth(state: FederationState, parent: str) -> None:

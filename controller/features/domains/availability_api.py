@@ -28,7 +28,7 @@ from controller.fleet.facts import (
 )
 from controller.fleet.twin.hops import controller_chain
 from controller.readmodel.lineage import EventRef, seen_by
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import PastReader
 from controller.rpc.scopes import Scope
@@ -101,7 +101,7 @@ class _Report:
         end_ms: int,
     ) -> None:
         self._state = replica.state
-        self._freshness = freshness_of(replica)
+        self._freshness = current_freshness(replica)
         self._reader = PastReader(replica, limited=False)
         self._domains, self._nodes = domains, nodes
         self._start_ms, self._end_ms = start_ms, end_ms

@@ -18,7 +18,7 @@ from controller.fleet.twin.domain import (
 )
 from controller.fleet.twin.fields import check_id, check_text, id_in_name
 from controller.fleet.twin.hops import hops_between
-from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, freshness_of
+from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
@@ -129,7 +129,7 @@ def draft_retirement(context: WriteContext, domain: str, reason: str) -> None:
 
 def check_unused(replica: Replica, domain: str) -> None:
     """Raises `WrongState` if a domain is known to be in use, or one below it. A site that is cut off is not."""
-    state, freshness = replica.state, freshness_of(replica)
+    state, freshness = replica.state, current_freshness(replica)
     table, live_view = state.authority, replica.live_view(time.monotonic())
     unchecked = [domain]
     for each in unchecked:
@@ -165,7 +165,7 @@ async def write_domain(
 
     def show(facts: Facts, reply: Any) -> None:
         if "domain" in reply.DESCRIPTOR.fields_by_name:
-            reply.domain.CopyFrom(compose_domain(facts, domain, freshness_of(replica)))
+            reply.domain.CopyFrom(compose_domain(facts, domain, current_freshness(replica)))
 
     write_function, governing = (write_as_parent, parent) if parent else (write, domain)
     resource = f"domains/{domain}"

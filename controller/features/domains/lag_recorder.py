@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from controller.features.domains.lag_history import Lag, LagHistory
 from controller.replica.journal import Journal
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.sync.peer_view import PeerView
 from federation.events.identifiers import is_valid_id
@@ -68,7 +68,7 @@ class LagRecorder:
         if not self._replica.is_leader:
             return {}
         is_settled = time.monotonic() - self._leader_since_s >= CONNECTS_WITHIN_S
-        table, freshness = self._replica.state.authority, freshness_of(self._replica)
+        table, freshness = self._replica.state.authority, current_freshness(self._replica)
         debts = {peer.controller: peer.debt for peer in self._peers()}
         domain_of = {
             record.controller: domain

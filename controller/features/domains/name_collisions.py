@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import EXISTENCE, NAME_COLLISION, PLACEMENT
 from federation.state.names import COLLECTION
 from federation.state.state import Applied
@@ -40,7 +40,7 @@ class NameCollisions(Reconciler[str]):
             elif len(self.state.domains_of_subject.get(subject, ())) > 1:
                 self.queue.add(subject)
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         if key == DOMAINS:
             own_domain = self.replica.config.controller.domain

@@ -19,8 +19,8 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.authority_files import TreePosition, check_position
 from controller.pki.signing import check_public_key
-from controller.replica.children import DOMAIN_KINDS, child_declaration, why_taken
-from controller.replica.node_rules import NEW_ID, OPERATE, check_autonomy
+from controller.replica.children import DOMAIN_KINDS, build_child_declaration, id_conflict_reason
+from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from federation.errors import AlreadyExists, InvalidField, WrongState
@@ -83,8 +83,10 @@ class ChildRegistration(Part):
         )
 
     def _check_ids_are_free(self, child: DomainDeclaration) -> None:
-        if reason := why_taken(self._state, child.domain, child.controller, child.spec.parent):
-            raise AlreadyExists(reason, domain=child.domain, next_step=NEW_ID)
+        if reason := id_conflict_reason(
+            self._state, child.domain, child.controller, child.spec.parent
+        ):
+            raise AlreadyExists(reason, domain=child.domain, next_step=NEW_ID_HINT)
 
     def _add(self, context: WriteContext, child: DomainDeclaration) -> None:
         table, parent = self._state.authority, child.spec.parent
@@ -162,7 +164,7 @@ def _declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
     if request.level and request.level not in DOMAIN_KINDS:
         raise InvalidField("level", "must be REGIONAL, LOCAL or AUTONOMOUS")
     reason = request.reason or "registered with its public key"
-    child = child_declaration(domain, parent, request.public_key, request.level, reason)
+    child = build_child_declaration(domain, parent, request.public_key, request.level, reason)
     child.spec.MergeFrom(request.spec)
     controller = check_id(request.controller or child.controller, "controller")
     if request.HasField("autonomy"):

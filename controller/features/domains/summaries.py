@@ -17,7 +17,7 @@ from controller.readmodel.domain_summaries import (
     SummaryCache,
 )
 from controller.readmodel.subset import subset_of
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import conflicts_at
 from controller.rpc.scopes import retired_since
@@ -42,7 +42,7 @@ class Summaries:
             nodes.columns,
             nodes.oldest_reports,
             nodes.tree,
-            freshness_of(replica),
+            current_freshness(replica),
             self._cache,
             Counter(key.domain for key in replica.state.conflicts.open_keys),
             replica.connectivity.waiting(),

@@ -28,10 +28,10 @@ from controller.fleet.resource import ResourceKind
 from controller.fleet.set_back import restored_incarnation
 from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
-from controller.replica.children import DOMAIN_KINDS, why_taken
+from controller.replica.children import DOMAIN_KINDS, id_conflict_reason
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.node_rules import (
-    NEW_ID,
+    NEW_ID_HINT,
     OPERATE,
     check_autonomy,
     check_not_retired,
@@ -293,14 +293,14 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             if why_not:
                 next_step = (
                     "check the domain and its parent with `souverixctl federation status`; to join as a new domain, "
-                    f"omit --replace and {NEW_ID}"
+                    f"omit --replace and {NEW_ID_HINT}"
                 )
                 raise WrongState(why_not, subject=subject, next_step=next_step)
-        elif reason := why_taken(self._state, child, controller, parent):
-            rebuild = (
-                f"{NEW_ID}. If {child} has lost its host and its backups, rebuild it with --replace"
+        elif reason := id_conflict_reason(self._state, child, controller, parent):
+            rebuild = f"{NEW_ID_HINT}. If {child} has lost its host and its backups, rebuild it with --replace"
+            raise AlreadyExists(
+                reason, subject=subject, next_step=NEW_ID_HINT if why_not else rebuild
             )
-            raise AlreadyExists(reason, subject=subject, next_step=NEW_ID if why_not else rebuild)
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
         open_count = self._open_counts().open_tokens(domain, now_ms)

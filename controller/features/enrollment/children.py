@@ -20,7 +20,11 @@ from controller.fleet.facts import Facts, resource_name
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
-from controller.replica.children import child_declaration, children_of, why_taken
+from controller.replica.children import (
+    build_child_declaration,
+    child_controllers,
+    id_conflict_reason,
+)
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.sync.links import Links
@@ -131,7 +135,7 @@ class ChildAdmission:
     def _check_is_child(self, record: tokens.Record, signing_key: bytes) -> None:
         """Raises `EnrollmentRejected` if the domain of a used token is gone, or its key is revoked."""
         state, domain = self._replica.state, record.used_by
-        if domain not in children_of(self._replica.config, state).values():
+        if domain not in child_controllers(self._replica.config, state).values():
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
                 f"the token has created domain {domain}, which is retired or deleted now",
@@ -192,7 +196,9 @@ class ChildAdmission:
     ) -> None:
         """Drafts the new domain. Raises `EnrollmentRejected` if its id is taken."""
         state, domain = proposal.state, record.spec.name
-        reason = why_taken(state, domain, controller_id_for_domain(domain), self._own_domain)
+        reason = id_conflict_reason(
+            state, domain, controller_id_for_domain(domain), self._own_domain
+        )
         if reason or proposal.siblings(authority_key(domain)):
             raise EnrollmentRejected(
                 "ENROLLMENT_NAME_TAKEN",
@@ -200,7 +206,7 @@ class ChildAdmission:
                 "replacement token (--replace) if this host rebuilds that domain",
                 domain=domain,
             )
-        declaration = child_declaration(
+        declaration = build_child_declaration(
             domain,
             self._own_domain,
             signing_key,

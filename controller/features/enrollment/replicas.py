@@ -23,7 +23,7 @@ from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import Facts
 from controller.pki.issuing import Issuer
-from controller.replica.configured_log import membership_of
+from controller.replica.configured_log import read_membership
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -229,7 +229,7 @@ class ReplicaAdmission:
 
     async def _add_member(self, etcd: EtcdReplicas, address: str) -> bytes:
         """Returns the membership of the new member."""
-        own = await asyncio.to_thread(membership_of, self._replica.config)
+        own = await asyncio.to_thread(read_membership, self._replica.config)
         assert own is not None  # noqa: S101 this replica's etcd runs by it
         await etcd.add_learner(address)
         peers = [each for each in await etcd.members() if each != address]

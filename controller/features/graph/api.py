@@ -26,7 +26,7 @@ from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
 from controller.readmodel.domain_summaries import DomainTree
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import everything_at, freshness_at, past_time_ms
 from controller.rpc.resources import ResourceMethods
@@ -184,7 +184,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         return self._reads(sees, nodes)
 
     def _reads(self, sees: DomainVisibility, nodes: Selection | None = None) -> GraphReads:
-        freshness = freshness_of(self._replica)
+        freshness = current_freshness(self._replica)
         return GraphReads(
             self._state, self._index.edges(), freshness, sees, self._catching_up(), nodes
         )

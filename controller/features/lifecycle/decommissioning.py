@@ -21,7 +21,7 @@ from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.revocation.nodes import revocation_of
 from controller.fleet.twin.node import find_node
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import COMMAND, LIFECYCLE
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
@@ -63,7 +63,7 @@ class DecommissionReconciler(Reconciler[str]):
         for key in applied.of(LIFECYCLE):
             self.queue.add(key.subject)
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         if key == _ALL:
             columns = self.replica.nodes.columns

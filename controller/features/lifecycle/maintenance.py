@@ -8,7 +8,7 @@ from functools import partial
 from controller.fleet.facts import Facts, exists, home_of
 from controller.fleet.lifecycle.transitions import expired
 from controller.fleet.node_flags import EXPIRES, may_be
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
@@ -42,7 +42,7 @@ class MaintenanceExpiry(Reconciler[Key]):
         for key in applied.of(LIFECYCLE):
             self.queue.add(key)
 
-    async def reconcile(self, key: Key) -> Outcome:
+    async def reconcile(self, key: Key) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         recorded = self._recorded(StateScan(self.state), key)
         if recorded is None or not recorded.HasField("expire_time"):

@@ -18,7 +18,7 @@ from controller.fleet.lifecycle.quarantine import Breach, quarantine
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE
@@ -57,7 +57,7 @@ class QuarantineReconciler(Reconciler[str]):
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._rules = None
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         if key == _ALL:
             self._requeue_all()

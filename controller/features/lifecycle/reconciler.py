@@ -24,7 +24,7 @@ from controller.fleet.lifecycle.evidence import (
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.node_flags import MAY_MOVE, may_be
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
@@ -101,7 +101,7 @@ class LifecycleReconciler(Reconciler[str]):
         for subject in self.state.subjects_of(domain, "nodes"):
             yield subject if may_be(self.state, domain, subject, MAY_MOVE) else None
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         due = self._due_transitions(StateScan(self.state), key)
         return partial(self._transition, subject=key) if isinstance(due, list) else due

@@ -17,7 +17,7 @@ from pathlib import Path
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.disk import get_disk_space
 from controller.readmodel.domain_summaries import ScopeSums
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
@@ -142,7 +142,7 @@ class Gauges:
 
     def _node_gauges(self) -> Iterator[GaugeValue]:
         """Reads the totals that follow the log. The cost depends on the number of domains, not of nodes."""
-        columns, freshness = self._replica.nodes.columns, freshness_of(self._replica)
+        columns, freshness = self._replica.nodes.columns, current_freshness(self._replica)
         for domain in self._replica.state.authority.records:
             scope = ScopeSums(columns, [domain], freshness)
             sums, modes = scope.sums, scope.modes

@@ -24,8 +24,8 @@ from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.fields import check_id, check_text
-from controller.replica.children import why_successor_taken
-from controller.replica.node_rules import NEW_ID, freshness_of
+from controller.replica.children import successor_id_conflict_reason
+from controller.replica.node_rules import NEW_ID_HINT, current_freshness
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.rpc.writes import write, write_as_parent
@@ -248,13 +248,13 @@ class MoveMethods(Part):
                     f"{other.source} is moving below {other.parent} as {other.successor}; wait for that, or cancel it",
                     domain=other.source,
                 )
-        if taken := why_successor_taken(self._state, move):
-            raise AlreadyExists(taken, domain=move.successor, next_step=NEW_ID)
+        if taken := successor_id_conflict_reason(self._state, move):
+            raise AlreadyExists(taken, domain=move.successor, next_step=NEW_ID_HINT)
 
     def _blockers(
         self, move: DomainMove, changes: list[NodeChange], unable: list[str], now_ms: int
     ) -> Iterator[str]:
-        state, freshness = self._state, freshness_of(self._replica)
+        state, freshness = self._state, current_freshness(self._replica)
         for domain in (move.source, move.parent):
             if freshness.reachable(domain) is False:
                 yield f"the controller of {domain} is not in sync with {move.coordinator}: wait for its link"

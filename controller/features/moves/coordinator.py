@@ -12,7 +12,7 @@ from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import some_of
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.revisions.marks import exempted
-from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
+from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
 from federation.state.state import Applied
@@ -49,7 +49,7 @@ class MoveCoordinator(Reconciler[int]):
             domains = {stream.domain for stream in applied.streams}
             self.queue.add_all(key for key, move in self._moves.items() if move.source in domains)
 
-    async def reconcile(self, key: int) -> Outcome:
+    async def reconcile(self, key: int) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         move = self._moves.get(key)
         if move is None:

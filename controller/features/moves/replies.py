@@ -16,9 +16,9 @@ from controller.features.moves.slices import over_nodes
 from controller.fleet import recovery
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
-from controller.replica.children import why_successor_taken
+from controller.replica.children import successor_id_conflict_reason
 from controller.replica.directory import ReplicaDirectory
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
@@ -72,7 +72,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         if applied.of(DOMAIN_MOVE, RETIREMENT):
             self.begin()
 
-    async def reconcile(self, key: tuple[str, int]) -> Outcome:
+    async def reconcile(self, key: tuple[str, int]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         move = next(
             (m for m in known_moves(self.state) if (m.coordinator, m.order_id) == key), None
@@ -98,7 +98,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
     async def _offer(self, move: DomainMove) -> Answer:
         """Raises `WrongState`, `CaUnavailable`, `TrustError`."""
         recovery.require_not_recovering(self.state, self.replica.identity, "admit controllers")
-        if taken := why_successor_taken(self.state, move):
+        if taken := successor_id_conflict_reason(self.state, move):
             raise WrongState(f"{taken}: cancel the move, and choose another id")
         addresses = (await ReplicaDirectory(self.replica).addresses()).controllers
         if not addresses:

@@ -24,12 +24,12 @@ from controller.errors.status import error_to_status
 from controller.features.nodes.writes import NodeWrite, creation_of, update_of
 from controller.fleet.facts import Facts
 from controller.fleet.twin.node import node_etag
-from controller.replica.retrying_commits import submissions
+from controller.replica.retrying_commits import split_submissions
 from controller.replica.writes import (
     WriteContext,
-    check_repeat,
     fill_positions,
     item_request_id,
+    require_same_request,
 )
 from controller.rpc.host import Host
 from controller.rpc.request_fields import check_enums
@@ -115,7 +115,7 @@ class NodeBatches(Part):
         parts = [
             part
             for group in groups.values()
-            for part in submissions(
+            for part in split_submissions(
                 group, lambda item: item.change.request.ByteSize(), MAX_SUBMISSION_BYTES
             )
         ]
@@ -163,7 +163,7 @@ class NodeBatches(Part):
                             change, context._replace(request_id=id_, request_digest=digest)
                         )
                     else:
-                        check_repeat(earlier, batch.request_id, digest)
+                        require_same_request(earlier, batch.request_id, digest)
                         repeated[change.subject] = id_
                 except FederationError as error:
                     context.proposal.revert(mark)

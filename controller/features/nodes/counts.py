@@ -6,7 +6,7 @@ from controller.auth.caller import Caller
 from controller.features.nodes.reads import NodeSelection, fill_freshness, snapshot_of
 from controller.readmodel.grouping import Counts, Grouping
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.rpc.past import columns_at, freshness_at, past_time_ms
 from controller.rpc.services import Part
 from federation.errors import InvalidField
@@ -39,7 +39,7 @@ class NodeCounting(Part):
             reply.read_model.next_offset = replica.state.next_offset
         else:
             fill_freshness(reply.read_model, await replica.nodes.caught_up())
-            freshness = freshness_of(replica)
+            freshness = current_freshness(replica)
             snapshot = snapshot_of(replica, freshness, selected.domains())
         max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
         sums = await grouping.sums(snapshot, selected.matching(snapshot), max_groups)

@@ -21,7 +21,7 @@ from controller.features.nodes.timeline import SOURCES, PastNode, change_time, d
 from controller.fleet.facts import domains_of, set_time, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt, find_node
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, bad_token, page_of
 from controller.rpc.past import (
@@ -141,7 +141,7 @@ class FleetEvents(Part):
     def _empty_reply(
         self, domains: list[str], kinds: Collection[int]
     ) -> node_pb2.ListEventsResponse:
-        freshness = freshness_of(self._replica)
+        freshness = current_freshness(self._replica)
         kept = {
             each.domain: each
             for domain in (domains if EVENT_KIND_LOCAL in kinds else ())
@@ -165,7 +165,7 @@ class FleetEvents(Part):
             return [subject]
         if request.filter:
             await replica.nodes.caught_up()
-            snapshot = snapshot_of(replica, freshness_of(replica), selection.domains())
+            snapshot = snapshot_of(replica, current_freshness(replica), selection.domains())
             rows = np.flatnonzero(selection.matching(snapshot))
             subjects = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
         else:

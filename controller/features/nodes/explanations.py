@@ -36,7 +36,7 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt
 from controller.readmodel.fields import BY_NAME
-from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.services import Part
 from federation.errors import InvalidField, InvalidWrite
@@ -130,7 +130,7 @@ class NodeExplanations(Part):
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         path = _path_of(request.field)
         state = self._replica.state
-        node_at, freshness = required_node(state, subject), freshness_of(self._replica)
+        node_at, freshness = require_node(state, subject), current_freshness(self._replica)
         reply = node_pb2.ExplainNodeResponse(
             field=path, as_of_time=freshness.as_of(node_at.home.domain)
         )

@@ -12,7 +12,7 @@ from controller.fleet.facts import domains_of, effective_ms, home_of, set_time
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
 from controller.readmodel.lineage import EventRef, refs_of
-from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.rpc.paging import PageBudget, bad_token, page_of
@@ -48,7 +48,7 @@ class NodeHistory(Part):
         end_ms = request.end_time.ToMilliseconds() if request.HasField("end_time") else math.inf
         if end_ms < start_ms:
             raise InvalidField("end_time", "is before start_time")
-        home = home_of(self._state, subject) or required_node(self._state, subject).home
+        home = home_of(self._state, subject) or require_node(self._state, subject).home
         for aspect in request.aspects:
             if aspect not in LISTED_ASPECTS:
                 raise InvalidField(
@@ -63,7 +63,7 @@ class NodeHistory(Part):
         )
         walk, budget, has_more = Walk(reader, starts, sees), PageBudget(), False
         reply = node_pb2.ListNodeEventsResponse(
-            as_of_time=freshness_of(self._replica).as_of(home.domain)
+            as_of_time=current_freshness(self._replica).as_of(home.domain)
         )
         try:
             async for past in walk.events():

@@ -61,7 +61,7 @@ from controller.readmodel.live_columns import ViewFreshness
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.ordering import cursor_of, next_rows, parse_order, read_cursor
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
@@ -91,7 +91,7 @@ class NodeReads(Part):
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         facts: Facts = self._replica.state
-        freshness = freshness_of(self._replica)
+        freshness = current_freshness(self._replica)
         if request.HasField("as_of_time"):
             time_ms = past_time_ms(request)
             facts = await facts_at(self._replica, [subject], time_ms)
@@ -159,7 +159,7 @@ class NodeReads(Part):
             reply.read_model.next_offset = replica.state.next_offset
             return reply
         view_freshness = await replica.nodes.caught_up()
-        freshness = freshness_of(replica)
+        freshness = current_freshness(replica)
         snapshot = snapshot_of(replica, freshness, query.domains())
         subjects = replica.nodes.outdated() if page.is_basic else None
         outdated = None if subjects is None else set(subjects)
@@ -195,7 +195,7 @@ def whole_node(
     facts: Facts, subject: str, freshness: Freshness, *, with_drift: bool = True
 ) -> node_pb2.Node:
     """Returns a node with its effective desired state and its drift in detail. Raises `NotFound`."""
-    node_at = required_node(facts, subject)
+    node_at = require_node(facts, subject)
     node = compose_node(facts, node_at, freshness)
     analyzer = DriftAnalyzer(facts, freshness.now_ms)
     assignments = analyzer.assignments(node.domain)
@@ -397,7 +397,9 @@ class _NodeView:
         if self._resumes or pending is None:
             domains = self._query.domains()
             return sorted({s for d in domains for s in self._state.subjects_of(d, "nodes")})
-        snapshot = snapshot_of(self._replica, freshness_of(self._replica), self._query.domains())
+        snapshot = snapshot_of(
+            self._replica, current_freshness(self._replica), self._query.domains()
+        )
         rows = np.flatnonzero(self._query.matching(snapshot))
         matching = (f"nodes/{each.decode()}" for each in nodes.columns.ids.column(rows).tolist())
         return sorted({*matching, *pending})
@@ -430,7 +432,7 @@ class _NodeView:
             return None
         nodes = self._replica.nodes
         row = nodes.read_now(item)
-        freshness = freshness_of(self._replica)
+        freshness = current_freshness(self._replica)
         snapshot = snapshot_of(self._replica, freshness, [node_at.home.domain])
         summary = nodes.columns.summary(row) if row is not None else None
         if row is None or summary is None or not self._query.matches(snapshot, row):

@@ -25,11 +25,11 @@ from controller.fleet.twin.node import NodeAt, fill_node, find_node, node_etag
 from controller.replica.node_rules import (
     check_etag,
     check_not_retired,
-    declare_desired,
-    domain_to_write,
+    current_freshness,
+    draft_desired_state,
     draft_node,
-    freshness_of,
-    node_in,
+    require_node_in_domain,
+    resolve_write_domain,
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -228,7 +228,7 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
                 check_node_spec(spec)
                 context.write(domain, subject, NODE_SPEC, spec)
             if desired_mask is not None:
-                declare_desired(context, domain, subject, desired, desired_mask)
+                draft_desired_state(context, domain, subject, desired, desired_mask)
 
     return change_of(replica, request, caller, decide)
 
@@ -247,11 +247,11 @@ def change_of(
     domain = (
         earlier.stream.domain
         if earlier is not None and earlier.subject == subject
-        else domain_to_write(replica.state, subject, caller)
+        else resolve_write_domain(replica.state, subject, caller)
     )
 
     def check_and_decide(context: WriteContext) -> None:
-        node_at = node_in(context.proposal, subject, domain)
+        node_at = require_node_in_domain(context.proposal, subject, domain)
         if resource.etag:
             check_etag(resource.etag, node_etag(context.proposal, domain, subject), subject)
         decide(context, node_at)
@@ -270,7 +270,7 @@ async def write_node(
         node_at = find_node(facts, change.subject, within=change.domain)
         if node_at is None:  # Deleted since: the reply has the receipt only.
             return
-        freshness = freshness_of(replica)
+        freshness = current_freshness(replica)
         fill_node(reply.node, facts, node_at, freshness)
         redact_restricted_data(replica.state, reply.node, caller)
         if with_drift:

@@ -11,7 +11,7 @@ from functools import partial
 
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import home_of
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.state.state import Applied
 from federation.writes.placement import (
     carry_late_writes,
@@ -43,7 +43,7 @@ class WritesAfterMoves(Reconciler[str]):
         domains_of = self.state.domains_of_subject
         self.queue.add_all(node for node in applied.nodes() if len(domains_of.get(node, ())) > 1)
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         if half_moves(self.state, self.me, key):
             return partial(finish_moves, subject=key)

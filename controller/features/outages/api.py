@@ -15,7 +15,7 @@ from controller.features.outages.periods import NEVER, Period, events_in, has_de
 from controller.features.peers.api import ControllerService
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import id_in_name
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, bad_token, listed, page_of
 from controller.rpc.past import OutOfReach
@@ -54,7 +54,7 @@ class OutageService(Part):
         }
         gaps = [CUT_SHORT] if history.is_cut_short else []
         recorder = self._state.authority.domain_served_by(history.hop.near) or history.hop.domain
-        if freshness_of(self._replica).cut_off([recorder]):
+        if current_freshness(self._replica).cut_off([recorder]):
             gaps.append(f"later outages are unknown: {history.hop.near} cannot be reached now")
         return listed(
             request,
@@ -96,7 +96,9 @@ class OutageService(Part):
         if last := await _add_decisions(reply, decisions, after, page.size, budget):
             # The next page is of the same outage, also if another one begins meanwhile.
             time_ms = (
-                period.start_ms if period.end_ms != NEVER else freshness_of(self._replica).now_ms
+                period.start_ms
+                if period.end_ms != NEVER
+                else current_freshness(self._replica).now_ms
             )
             reply.next_page_token = page.token(f"{time_ms}/{last.stream.lane:d}/{last.text()}")
         if decisions.reader.missing:
@@ -132,7 +134,7 @@ class OutageService(Part):
         # The end of the outage proves that the farther end's own events have arrived.
         delivered = self._state.authority.domains_represented_by(far) if history.is_end else ()
         others = {stream.domain for stream in events}.difference(delivered)
-        cut_off = freshness_of(self._replica).cut_off(sorted(others))
+        cut_off = current_freshness(self._replica).cut_off(sorted(others))
         if period.end_ms == NEVER:
             yield f"the outage has not ended: what the side of {far} decided is unknown, but for what has arrived"
         elif behind := {each for each, since_ms in cut_off.items() if since_ms < period.end_ms}:

@@ -9,7 +9,7 @@ from controller.features.outages.periods import NEVER, LinkRecord, Period, joine
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.hops import Hop, controller_chain, is_manual, link_key
 from controller.readmodel.lineage import refs_of
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import OutOfReach, PastReader
 from controller.rpc.walk import Walk
@@ -65,7 +65,7 @@ class LinkHistory:
     def _unrecorded(self, *, is_first: bool) -> list[Period]:
         """Returns the outage that this replica sees now, if any."""
         view = self._replica.live_view(time.monotonic()) if self.is_end else None
-        since_ms = freshness_of(self._replica).link_down_since_ms(self.hop)
+        since_ms = current_freshness(self._replica).link_down_since_ms(self.hop)
         if view is None or since_ms is None:
             return []
         was_never_linked = is_first and view.reach.known_until_s(self.hop.far, 0) is None

@@ -15,7 +15,7 @@ from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
 from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
 from controller.pki.credentials import load_bundle_key
-from controller.replica.recovery import Recovery
+from controller.replica.recovery import StreamRecovery
 from controller.replica.tree_position import PositionRecorder
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY
@@ -73,5 +73,5 @@ def _install_sync(host: Host) -> None:
     host.on_stop(sync.stop)
     host.run_on_leader(links.budgets)
     replica.steady_clock.follow_parent(
-        links.parent_clock_ms, Recovery(links.parent_has_returned_streams).is_complete
+        links.parent_clock_ms, StreamRecovery(links.parent_has_returned_streams).is_complete
     )

@@ -13,7 +13,7 @@ from controller.eventlog.errors import LogError
 from controller.features.peers.site import site_of
 from controller.fleet.facts import optional_timestamp, set_span, timestamp
 from controller.replica.replica import Replica
-from controller.replica.retention import history_of
+from controller.replica.retention import effective_retention
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -102,7 +102,7 @@ class ControllerService(Part):
                 _retained_history("", config.history),
                 *(
                     _retained_history(
-                        each.domain, history_of(config.history, replica.state, each.domain)
+                        each.domain, effective_retention(config.history, replica.state, each.domain)
                     )
                     for each in config.history.domains
                     if sees(each.domain)

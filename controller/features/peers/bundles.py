@@ -18,7 +18,7 @@ from controller.errors.exceptions import DataRestricted, JournalError, ServiceEr
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.blobs import BlobStore
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.services import Part
@@ -356,7 +356,7 @@ class BundleMethods(Part):
         choice.images = images_of([*contents, *asked_for], choice)
         for digest in sorted(payloads_in([*desired, *asked_for]) | named):
             owners = await rights.owners_within(peer.domain, digest)
-            choice.owners.extend(Owned(domain, digest) for domain in owners)
+            choice.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return choice
 
     def _peer_positions(self, controller: str) -> dict[StreamId, int]:

@@ -15,7 +15,7 @@ from controller.auth.caller import Caller
 from controller.features.domains.lag_history import Lag
 from controller.fleet.twin.domain import is_known, tree_sort_key
 from controller.fleet.twin.hops import hops_between
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import listed
 from controller.rpc.services import Part
@@ -108,7 +108,7 @@ class ControllerList(Part):
         bundles = await asyncio.to_thread(
             lambda: {peer: self._ledger.peer(peer) for peer in last_seen_ms}
         )
-        lags, freshness = self._measure_lags(), freshness_of(self._replica)
+        lags, freshness = self._measure_lags(), current_freshness(self._replica)
         for controller in reply.controllers:
             if controller.id not in lags:
                 continue

@@ -11,7 +11,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.pki.key_sharing import POLL_INTERVAL_S
 from controller.pki.key_store import NEXT_SIGNING_KEY, ROTATION_INCARNATION
 from controller.pki.signing import Ed25519Signer
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.writes.proposal import Proposal
 
@@ -28,7 +28,7 @@ class KeyRotation(Reconciler[str]):
         """Adds this controller."""
         self.queue.add(self.me)
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         replica = self.replica
         await replica.keys.settle(replica.journal())

@@ -17,7 +17,7 @@ from controller.fleet.connectivity.peer_links import (
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.hops import Hop, link_key
-from controller.replica.children import children_of
+from controller.replica.children import child_controllers
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
@@ -76,7 +76,7 @@ class PeerLinkRecorder:
         me = config.controller.id
         if config.parent is not None:
             yield Hop(me, config.parent.controller, config.controller.domain)
-        domains = children_of(config, self._replica.state)
+        domains = child_controllers(config, self._replica.state)
         for controller in sorted(domains.keys() | self._links.children.keys()):
             domain = domains.get(controller) or table.domain_served_by(controller)
             if domain is not None and table.path_of(domain) is not None:

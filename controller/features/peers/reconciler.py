@@ -13,7 +13,7 @@ from collections.abc import Callable
 from controller.fleet import set_back
 from controller.fleet.audit.entries import add_conflict_changes, write_audit
 from controller.fleet.pending_audit import PendingAudit
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Dot, Key, Origin
@@ -65,7 +65,7 @@ class FederationReconciler(Reconciler[str]):
         self._drops_reported = 0
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))
-        self._work: dict[str, Callable[[], Outcome]] = {
+        self._work: dict[str, Callable[[], ReconcileResult]] = {
             "membership copies": self._copy_membership,
             "dropped events": self._record_drops,
             "transfers": self._transfer,
@@ -98,13 +98,13 @@ class FederationReconciler(Reconciler[str]):
         ):
             self.begin()
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         return self._work[key]()
 
     # Transfers of authority.
 
-    def _transfer(self) -> Outcome:
+    def _transfer(self) -> ReconcileResult:
         is_due = releases_due(self.state, self.me) or claims_due(self.state, self.me)
         return self._write_transfers if is_due else None
 
@@ -130,7 +130,7 @@ class FederationReconciler(Reconciler[str]):
     def _caps_due(self) -> list[tuple[Key, facts_pb2.Admission]]:
         return timestamp_caps_due(self.state, self._own_domain, self._latest_ms())
 
-    def _cap_timestamps(self) -> Outcome:
+    def _cap_timestamps(self) -> ReconcileResult:
         return self._write_caps if self._caps_due() else CLOCK_CHECK_INTERVAL_S
 
     def _write_caps(self, proposal: Proposal) -> None:
@@ -141,7 +141,7 @@ class FederationReconciler(Reconciler[str]):
 
     # A log that was set back.
 
-    def _copy_membership(self) -> Outcome:
+    def _copy_membership(self) -> ReconcileResult:
         return self._write_membership if self.replica.membership_copies.has_work() else None
 
     def _write_membership(self, proposal: Proposal) -> None:
@@ -154,7 +154,7 @@ class FederationReconciler(Reconciler[str]):
             )
             self.audit(proposal, self._own_domain, record)
 
-    def _record_drops(self) -> Outcome:
+    def _record_drops(self) -> ReconcileResult:
         if any(drops_due(self.state, self._own_domain)):
             return self._write_drops
         self._drops_reported = self.state.dropped.changes
@@ -167,12 +167,12 @@ class FederationReconciler(Reconciler[str]):
             if proposal.full:
                 return
 
-    def _reappend_overlooked(self) -> Outcome:
+    def _reappend_overlooked(self) -> ReconcileResult:
         return reappend_masked if self.state.reappending.masked else None
 
     # Conflicts.
 
-    def _record_conflicts(self) -> Outcome:
+    def _record_conflicts(self) -> ReconcileResult:
         return self._write_conflicts if conflicts_due(self.state, self.me) else None
 
     def _write_conflicts(self, proposal: Proposal) -> None:
@@ -193,15 +193,15 @@ class FederationReconciler(Reconciler[str]):
 
     # Confirmations of writes that were made in this controller's place.
 
-    def _show_lost_changes(self) -> Outcome:
+    def _show_lost_changes(self) -> ReconcileResult:
         return show_lost_changes if lost_changes_due(self.state, self.me) else None
 
-    def _confirm(self) -> Outcome:
+    def _confirm(self) -> ReconcileResult:
         return confirm if any(confirmations_due(self.state, self.me)) else None
 
     # Observed facts.
 
-    def _audit_observed(self) -> Outcome:
+    def _audit_observed(self) -> ReconcileResult:
         if not self._pending_audit.unaudited:
             return None
         wait_s = self._next_observed_s - time.monotonic()

@@ -17,7 +17,7 @@ from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.losses import list_losses
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag
-from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
+from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
@@ -63,7 +63,7 @@ class RecoveryReconciler(Reconciler[str]):
         ):
             self.begin()
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         state, identity = self.state, self.replica.identity
         self._is_catching_up = recovery.open_record(state, identity.domain) is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.auth.authorizer import DomainVisibility
 from controller.fleet.facts import set_time
 from controller.fleet.twin.domain import is_known
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.sync.autonomy import is_bound
 from federation.rules.authority import AutonomyPermission
@@ -31,7 +31,7 @@ def site_of(replica: Replica, sees: DomainVisibility) -> controller_pb2.GetSiteR
     record = table.records.get(own)
     if record is None or not record.parent:
         return site
-    site.parent, freshness = record.parent, freshness_of(replica)
+    site.parent, freshness = record.parent, current_freshness(replica)
     if (since_ms := freshness.unreachable_since_ms(record.parent)) is not None:
         set_time(site.unreachable_since_time, since_ms)
         site.between_syncs = freshness.is_between_syncs(record.parent)

@@ -39,7 +39,7 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_policy_spec, id_in_name
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.node_rules import current_freshness, require_node
 from controller.rpc.paging import listed
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
@@ -109,7 +109,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         policy = self.required(request.name)
         subtree = self._state.authority.subtree_of(policy.domain)
         await self._replica.nodes.caught_up()
-        freshness = freshness_of(self._replica)
+        freshness = current_freshness(self._replica)
         snapshot = snapshot_of(self._replica, freshness, subtree)
         governed = snapshot.columns.in_domains(set(subtree)) & _matching(
             snapshot, f'policy = "{policy.id}"'
@@ -135,7 +135,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         preceding = self._preceding_edits(request, domain)
         access = self._access(request, caller, {domain, *map(owner_of, preceding)})
         await nodes.caught_up()
-        freshness, subtree = freshness_of(self._replica), state.authority.subtree_of(domain)
+        freshness, subtree = current_freshness(self._replica), state.authority.subtree_of(domain)
         history = history_of(state, domain, subject.partition("/")[2])
         stored = history.spec or policy_pb2.PolicySpec()
         written = (
@@ -210,7 +210,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns what a node's templates would be filled from. Raises `AccessDenied`, `InvalidField`, `NotFound`."""
         state, authorizer = self._state, self._replica.authorizer
         request.name = f"nodes/{id_in_name(request.name, 'nodes')}"
-        domain = required_node(state, request.name).home.domain
+        domain = require_node(state, request.name).home.domain
         if len(request.policies) > MAX_ASSUMED_POLICIES:
             raise InvalidField("policies", f"has more than {MAX_ASSUMED_POLICIES} entries")
         assumed = []

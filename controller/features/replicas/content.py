@@ -10,7 +10,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ContentReplicationSignal
-from controller.replica.additions import PAGE_ITEMS, Additions, Item
+from controller.replica.additions import PAGE_ITEMS, ContentFeed, Item
 from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
@@ -35,7 +35,7 @@ class ContentMethods(Part):
         self._blobs = blobs
         self._feeds = feeds
         self._payloads = payloads
-        self._additions: dict[int, Additions] = {
+        self._additions: dict[int, ContentFeed] = {
             content_pb2.CONTENT_STORE_BLOBS: blobs.additions,
             content_pb2.CONTENT_STORE_PAYLOADS: payloads.additions,
         }

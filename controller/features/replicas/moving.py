@@ -24,8 +24,8 @@ from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.local_log import SQLITE_FILE, MovedLog, find_local_logs, is_shared
 from controller.eventlog.port import Head, StoredLog
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from controller.replica.configured_log import found_cluster, locked, open_store
-from controller.replica.continuity import witness_in
+from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_store
+from controller.replica.continuity import get_witness_file
 from souverix.trust.durable_files import sync_directory
 
 #: Added to the name of the old store.
@@ -43,11 +43,11 @@ async def move_log(config: ControllerConfig, progress: Callable[[int], None]) ->
         raise LogRequestRejected(
             "where to? Give --member-port, or write the endpoints of your etcd into [log]"
         )
-    with locked(data_dir):
+    with lock_data_dir(data_dir):
         moved = MovedLog.read(data_dir)
         source = _source_in(data_dir) if moved is None else moved.source
         if moved is None:
-            found_cluster(config)
+            bootstrap_cluster(config)
         async with open_store(config) as target:
             assert isinstance(target, EtcdLog)  # noqa: S101 the settings name a shared store
             if moved is None:
@@ -83,7 +83,7 @@ async def _copy(
         if not await source.exists():
             raise LogRequestRejected(f"{data_dir / name} has no log; was log.prefix changed?")
         await source.open(bytes(16))
-        witness = await asyncio.to_thread(witness_in(data_dir).load)
+        witness = await asyncio.to_thread(get_witness_file(data_dir).load)
         if witness is not None and await _continuity(witness, source) is not Continuity.SAME:
             raise LogRequestRejected(
                 f"{data_dir / name} is not the log that this replica has served last, or is an older copy of it. If "
@@ -144,7 +144,7 @@ async def _continues(target: EtcdLog, head: Head) -> bool:
 
 def _put_away(data_dir: Path, moved: MovedLog) -> None:
     """Lets the witness follow the log, and renames the old store, so that it is never opened again."""
-    file = witness_in(data_dir)
+    file = get_witness_file(data_dir)
     witness = file.load()
     if witness is None or witness.identity == moved.source_identity:
         file.store(Witness(moved.target_identity, moved.heads[1]))

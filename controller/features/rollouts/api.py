@@ -17,7 +17,7 @@ from controller.fleet.facts import exists
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, Run, run_of, runs_in
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import listed
 from controller.rpc.scopes import Scope
@@ -55,7 +55,7 @@ class RolloutMethods(Part):
         self, request: rollout_pb2.ListRolloutsRequest, caller: Caller
     ) -> rollout_pb2.ListRolloutsResponse:
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
-        state, freshness = self._state, freshness_of(self._replica)
+        state, freshness = self._state, current_freshness(self._replica)
         runs = _owned_runs(state, Scope(self._replica, request))
         if request.include_shares:
             runs += (run for run in runs_in(state, request.domain) if not run.is_owner)
@@ -87,7 +87,7 @@ class RolloutMethods(Part):
 async def required_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
     """Returns the status of the policy, job or share with a name. Raises `InvalidField` or `NotFound`."""
     run = run_named(name)
-    if (status := _status(replica.state, run, freshness_of(replica))) is None:
+    if (status := _status(replica.state, run, current_freshness(replica))) is None:
         raise NotFound(f"{name} is not known here", subject=name, domain=run.domain)
     if status.complete and status.waves and not run.is_job:
         await replica.nodes.caught_up()

@@ -18,7 +18,7 @@ from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
 from controller.readmodel.filter import rollout_filter
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
@@ -68,7 +68,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         check_domain(state, domain)
         await replica.nodes.caught_up()
         subtree = state.authority.subtree_of(domain)
-        snapshot = snapshot_of(replica, freshness_of(replica), subtree)
+        snapshot = snapshot_of(replica, current_freshness(replica), subtree)
         rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
         rows = rows[rollout_filter(spec.node_filter, domain)(snapshot, rows)]
         topmost = replica.authorizer.topmost(OVERRIDING_ROLE, caller, domain)

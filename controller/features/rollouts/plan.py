@@ -13,7 +13,7 @@ from controller.fleet.desired.change_rules import inherited_constraints, inherit
 from controller.fleet.rollouts.strategy import budget_of, limits_of
 from controller.readmodel.filter import reads_inventory, rollout_filter
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
@@ -102,7 +102,7 @@ def filter_warnings(
 
 def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
     """Yields why a replica may not know the present state of all nodes in the subtree of `owner`."""
-    freshness, tree = freshness_of(replica), replica.state.authority
+    freshness, tree = current_freshness(replica), replica.state.authority
     yield from freshness.why_unknown(tree.subtree_of(owner))
     if (outdated := replica.nodes.outdated()) is None or outdated:
         yield "this controller is still reading some nodes"

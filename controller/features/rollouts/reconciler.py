@@ -28,8 +28,8 @@ from controller.fleet.rollouts.runs import Run
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
 from controller.replica.journal import Journal
-from controller.replica.node_rules import freshness_of
-from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
+from controller.replica.node_rules import current_freshness
+from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
@@ -130,7 +130,7 @@ class RolloutReconciler(Reconciler[Run | str]):
     def _note_rows(self, rows: Rows, change: Change) -> None:
         self.queue.add_all(self._engine.note_rows(rows, change))
 
-    async def reconcile(self, key: Run | str) -> Outcome:
+    async def reconcile(self, key: Run | str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         if isinstance(key, Run):
             return await self._reconcile_run(key)
@@ -143,7 +143,7 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     # Runs.
 
-    async def _reconcile_run(self, run: Run) -> Outcome:
+    async def _reconcile_run(self, run: Run) -> ReconcileResult:
         if self._engine.is_needed(run):
             while not self._engine.refresh(ROWS_AT_ONCE):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
@@ -159,7 +159,7 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     def _review_links(self) -> None:
         """Queues the work that depends on a controller that has connected or disconnected."""
-        if self._engine.roles.update(freshness_of(self.replica).is_disconnected):
+        if self._engine.roles.update(current_freshness(self.replica).is_disconnected):
             self.queue.scan(self._engine.runs)
             self.queue.add(_ALL_NODES)
         for domain in filter(self._engine.active_in, self.state.authority.records):
@@ -167,7 +167,10 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     def _check_links(self, domain: str) -> list[str]:
         """Returns a domain's unreachable children, and queues its runs if they have changed."""
-        children, freshness = self.state.authority.children_of(domain), freshness_of(self.replica)
+        children, freshness = (
+            self.state.authority.children_of(domain),
+            current_freshness(self.replica),
+        )
         disconnected = filter(freshness.is_disconnected, children)
         unreachable = [each for each in disconnected if not freshness.schedules(each)]
         if unreachable != self._unreachable.get(domain, []):
@@ -196,7 +199,7 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     # Nodes.
 
-    def _queue_nodes_with_steps(self) -> Outcome:
+    def _queue_nodes_with_steps(self) -> ReconcileResult:
         """Queues the nodes that an earlier leader or master-of-record was following."""
         if (outdated := self.replica.nodes.outdated()) is None:
             return self.pause_s
@@ -231,7 +234,7 @@ class RolloutReconciler(Reconciler[Run | str]):
                 for subject in subjects:
                     del self._followed[subject]
 
-    def _reconcile_node(self, subject: str) -> Outcome:
+    def _reconcile_node(self, subject: str) -> ReconcileResult:
         self._followed.pop(subject, None)
         node_at = find_node(self.state, subject)
         if node_at is None or not self._engine.roles.follows(domain := node_at.home.domain):

@@ -32,7 +32,7 @@ from controller.fleet.rollouts.strategy import budget_of
 from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.domain import is_known
 from controller.readmodel.column_types import NEVER
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.rpc.paging import page_of
 from controller.rpc.services import Part
 from federation.state.state import FederationState
@@ -55,7 +55,7 @@ class RolloutReports(Part):
         """
         state, run, page = self._state, run_named(request.name), page_of(request)
         await self._replica.nodes.caught_up()
-        freshness, reply = freshness_of(self._replica), rollout_pb2.ExplainRolloutResponse()
+        freshness, reply = current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse()
         status = await required_status(self._replica, request.name)
         if not status.HasField("strategy"):
             return reply

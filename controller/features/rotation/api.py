@@ -25,7 +25,7 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts, optional_ms, some_of
 from controller.fleet.trust import DomainTrust, audit_record, chain_above, trust_key, trust_of
 from controller.fleet.twin.fields import check_id
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import Forwarder, WriteContext
 from controller.rpc.request_fields import check_enums
@@ -257,7 +257,7 @@ class RotationService(Part):
         return trust
 
     def _status(self, facts: Facts, trust: DomainTrust) -> rotation_pb2.Rotation:
-        reachable = freshness_of(self._replica).reachable
+        reachable = current_freshness(self._replica).reachable
         status = status_of(facts, trust, lambda d: d == self._own_domain or reachable(d) is True)
         if not status.roots and not self._state.authority.records[status.domain].parent:
             status.roots.extend(map(to_der, self._credentials().roots))

@@ -32,7 +32,7 @@ from controller.pki.issuing import Issuer
 from controller.pki.key_placement import is_placed, leftover_file, place
 from controller.pki.key_store import AUTHORITY, authority_pem
 from controller.replica.journal import Journal
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TRUST_REPORT
 from federation.state.state import Applied
@@ -90,7 +90,7 @@ class RotationReconciler(Reconciler[str]):
             key.domain for key in applied.of(TRUST_REPORT) if key.domain in children(self._domain)
         )
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         problems = self._issuer.key_problems if self._issuer is not None else {}
         try:
@@ -110,7 +110,7 @@ class RotationReconciler(Reconciler[str]):
             if self._issuer is not None:
                 self._issuer.key_problems.clear()
 
-    async def _rotate(self, key: str) -> Outcome:
+    async def _rotate(self, key: str) -> ReconcileResult:
         if not has_rotated(self.state, self._domain if key in (OWN_AUTHORITY, REPORT) else key):
             return None
         if key == REPORT:
@@ -124,7 +124,7 @@ class RotationReconciler(Reconciler[str]):
 
     # The own authority.
 
-    async def _place_keys(self) -> Outcome:
+    async def _place_keys(self) -> ReconcileResult:
         """Moves all keys to where `ca.key` says. It is done here, so that no rotation changes them meanwhile."""
         section = self.replica.config.ca
         if self._issuer is None or section is None or (uri := self._issuer.key_uri) is None:
@@ -196,7 +196,7 @@ class RotationReconciler(Reconciler[str]):
 
     # The authorities of children.
 
-    async def _sign_child(self, issuer: Issuer, domain: str) -> Outcome:
+    async def _sign_child(self, issuer: Issuer, domain: str) -> ReconcileResult:
         """Signs a child's new authority, and signs its present ones again if the own authority has another key."""
         trust, own = trust_of(self.state, domain), trust_of(self.state, self._domain)
         authority = issuer.authority()
@@ -239,7 +239,7 @@ class RotationReconciler(Reconciler[str]):
 
     # The report.
 
-    async def _report(self) -> Outcome:
+    async def _report(self) -> ReconcileResult:
         began_s = time.monotonic()
         if began_s < self._next_search_s:
             return self._next_search_s - began_s

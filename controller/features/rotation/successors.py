@@ -7,7 +7,7 @@ from functools import partial
 from controller.features.rotation import phases
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.trust import DomainTrust, audit_record, trust_key, trust_of
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.state.moves import is_before_cutoff
 from federation.state.state import Applied
@@ -28,7 +28,7 @@ class TheftsAfterMoves(Reconciler[str]):
         if applied.of(CERTIFICATE_AUTHORITY):
             self.begin()
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         before = trust_of(self.state, key)
         for move in led_moves(self.state):

@@ -11,7 +11,7 @@ from typing import Any
 from controller.fleet.recovery import must_resume
 from controller.fleet.secret_keys import key_names, present_key, published_key, wrapped_key
 from controller.pki.domain_keys import DomainKeys, new_seed, wrap_key
-from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
+from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Key
@@ -64,7 +64,7 @@ class SecretKeyReconciler(Reconciler[str]):
         if self._is_requested or self._keys.is_seed_outdated or any(published):
             self.queue.add_all(tree.subtree_of(domain))
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         if self.replica.is_recovering:
             return None
@@ -77,7 +77,7 @@ class SecretKeyReconciler(Reconciler[str]):
             return await self._publish(key)
         return self._wrap_for(key) if key in tree.records and tree.records[key].controller else None
 
-    async def _publish(self, domain: str) -> Outcome:
+    async def _publish(self, domain: str) -> ReconcileResult:
         replica, entry = self.replica, self._keys.seed_entry
         if replica.keys.store.get(entry) is None:
             await replica.keys.share(replica.journal(), {entry: new_seed()})
@@ -91,7 +91,7 @@ class SecretKeyReconciler(Reconciler[str]):
         new.earlier_names.extend(earlier[-MAX_EARLIER_KEYS:])
         return partial(self._write, "secret_key.published", published_key(domain), new.name, new)
 
-    def _wrap_for(self, domain: str) -> Outcome:
+    def _wrap_for(self, domain: str) -> ReconcileResult:
         """Wraps the next key that a domain's controller lacks. Raises `CertificateRefused` if its own is forged."""
         tree, recipient = self.state.authority, present_key(self.state, domain)
         if recipient is None:

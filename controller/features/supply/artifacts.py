@@ -34,7 +34,7 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, StoreFull
-from controller.replica.owners import Owners
+from controller.replica.owners import OwnerIndex
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
@@ -68,7 +68,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     )
     check = staticmethod(check_artifact_spec)
 
-    def __init__(self, replica: Replica, verifier: ArtifactVerifier, owners: Owners) -> None:
+    def __init__(self, replica: Replica, verifier: ArtifactVerifier, owners: OwnerIndex) -> None:
         super().__init__(replica)
         self._verifier = verifier
         self._owners = owners

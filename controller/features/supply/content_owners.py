@@ -6,8 +6,8 @@ import contextlib
 import logging
 from concurrent.futures import Future
 
-from controller.replica.blobs import BlobStore, chunks_in
-from controller.replica.owners import Owned
+from controller.replica.blobs import BlobStore, chunk_digests
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from federation.events.aspects import INVENTORY
 from federation.state.state import Applied
@@ -39,7 +39,11 @@ class ContentOwners:
                 former = event.moved_from.domain
                 mover = table.domain_served_by(write.origin.controller)
                 if former and mover is not None and table.is_within(former, mover):
-                    owned = (Owned(former, d) for b in event.inventory.blobs for d in chunks_in(b))
+                    owned = (
+                        ContentClaim(former, d)
+                        for b in event.inventory.blobs
+                        for d in chunk_digests(b)
+                    )
                     self._owners.reported.share(owned, key.domain).add_done_callback(_log_failure)
 
 

@@ -7,9 +7,9 @@ from functools import partial
 
 from controller.fleet.facts import exists
 from controller.fleet.supply.content_rights import blobs_in, digests_in
-from controller.replica.additions import why_incomplete
-from controller.replica.blobs import BlobStore, chunks_in
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.additions import incomplete_reason
+from controller.replica.blobs import BlobStore, chunk_digests
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.sync.content.kept_payloads import KeptPayloads
 from controller.sync.content.payload_rights import PayloadRights
@@ -52,7 +52,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
             if write is not None and digest.encode() in write.raw:
                 self.queue.add(key)
 
-    async def reconcile(self, key: tuple[str, str]) -> Outcome:
+    async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         state, domain = self.state, key[0]
         spec = ARTIFACT.read(state, *key)
@@ -65,7 +65,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         was_missing = {digest for record in records for digest in record.missing_digests}
         expected = (was_stored | was_missing) & digests_in(spec)
 
-        is_copying = why_incomplete(self._payloads.additions, self._blobs.additions)
+        is_copying = incomplete_reason(self._payloads.additions, self._blobs.additions)
         stored = await self._stored(domain, spec, expected)
         missing = {each for each in expected - stored if not await self._payloads.is_deleted(each)}
         if is_copying and missing - was_missing:
@@ -91,7 +91,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
             if digest in blobs:
                 # Only the master-of-record needs blobs, for verification. Other controllers hold copies.
                 is_tracked = self.decides(domain) or digest in expected
-                is_held = is_tracked and not await self._blobs.missing(chunks_in(blobs[digest]))
+                is_held = is_tracked and not await self._blobs.missing(chunk_digests(blobs[digest]))
             else:
                 is_held = (await self._payloads.stat(digest)).uploaded
             # The domain can read the record, which must not reveal the uploads of other domains.

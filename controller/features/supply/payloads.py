@@ -18,7 +18,7 @@ from controller.features.supply.uploads import audit_upload, owner_of_upload, re
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
 from controller.fleet.supply.other_releases import other_releases
-from controller.replica.additions import why_incomplete
+from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log
@@ -132,7 +132,7 @@ class PayloadMethods(Part):
     def _doubting_absence(self, digest: str) -> Iterator[None]:
         """Raises `ContentNotCopied` in place of an absence, if another replica may have had the payload."""
         # Asked first, because the copy may end during the look-up. The owners of payloads are copied with the blobs.
-        why = why_incomplete(self._payloads.additions, self._blobs.additions)
+        why = incomplete_reason(self._payloads.additions, self._blobs.additions)
         try:
             yield
         except (PayloadAbsent, NotFound) as error:
@@ -190,7 +190,9 @@ class PayloadMethods(Part):
         """Tells a child controller which domains of its subtree own a payload."""
         check_digest(request.digest, "digest")
         self._check_below(caller)
-        problem = await self._rights.learn(request.digest) or why_incomplete(self._blobs.additions)
+        problem = await self._rights.learn(request.digest) or incomplete_reason(
+            self._blobs.additions
+        )
         below = caller.issued_by or self._own_domain
         return payload_pb2.GetPayloadOwnersResponse(
             domains=await self._rights.owners_within(below, request.digest), problem=problem

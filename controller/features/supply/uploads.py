@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
-from controller.replica.owners import Owned, Owners
+from controller.replica.owners import ContentClaim, OwnerIndex
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_call
 
@@ -27,10 +27,10 @@ def owner_of_upload(replica: Replica, domain: str) -> str:
     return domain
 
 
-async def record_owner(owners: Owners, domain: str, digests: Iterable[str]) -> None:
+async def record_owner(owners: OwnerIndex, domain: str, digests: Iterable[str]) -> None:
     """Records that a domain owns some content. Raises `ServiceError`."""
     try:
-        await owners.add(Owned(domain, digest) for digest in digests)
+        await owners.add(ContentClaim(domain, digest) for digest in digests)
     except OSError as error:
         raise ServiceError(
             grpc.StatusCode.RESOURCE_EXHAUSTED,

@@ -32,8 +32,8 @@ from controller.fleet.supply.content_rights import blobs_in, may_have
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import trust_of
 from controller.fleet.supply.verification import Verification
-from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import (
@@ -77,7 +77,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if applied.of(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
             self.begin()
 
-    async def reconcile(self, key: tuple[str, str]) -> Outcome:
+    async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         domain, subject = key
         spec = _artifact(self.state, domain, subject)
@@ -105,7 +105,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
 
     async def verify_now(self, domain: str, subject: str) -> None:
         """Verifies an artifact, and writes a changed verdict. Only for the leader. Raises journal errors."""
-        outcome: Outcome = None
+        outcome: ReconcileResult = None
         with self.queue.attempt((domain, subject)):
             outcome = await self._verify(domain, subject)
         if callable(outcome):
@@ -148,7 +148,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         caveat = finding(reason="VERSION_NOT_PROVED", message=VERSION_NOT_PROVED)
         return verified.with_finding(caveat, verified.state)
 
-    async def _verify(self, domain: str, subject: str) -> Outcome:
+    async def _verify(self, domain: str, subject: str) -> ReconcileResult:
         """Verifies an artifact. Returns what to write, if the verdict changed."""
         spec = _artifact(self.state, domain, subject)
         if spec is None or not self.decides(domain):
@@ -181,7 +181,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             if not may_have(self.state, own, table.subtree_of(domain), reference.digest, owners):
                 return None
         with contextlib.suppress(BlobStoreError):
-            return await self._blobs.assemble(chunks_in(reference), reference.size_bytes)
+            return await self._blobs.assemble(chunk_digests(reference), reference.size_bytes)
         return None
 
 

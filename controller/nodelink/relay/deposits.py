@@ -28,7 +28,7 @@ from controller.nodelink.reports import ProtocolBroken, chunks_of
 from controller.nodelink.staging import Staging, Violation, evidence_of
 from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.replica.retrying_commits import commit, wait_for_log_space
 from federation.errors import InvalidWrite
 from federation.events.aspects import LINK_STATE
@@ -145,7 +145,9 @@ class Deposits:
         try:
             for raw in staging.reports[highest + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
-                chunks = (Owned(home.domain, digest) for digest in chunks_of(report.inventory))
+                chunks = (
+                    ContentClaim(home.domain, digest) for digest in chunks_of(report.inventory)
+                )
                 if await self._link_manager.blobs.missing_for_owners(chunks):
                     ack.problem = (
                         f"report {report.sequence} names blobs that only the node can bring"

@@ -31,7 +31,7 @@ from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import highest_report
 from controller.replica.journal import Journal
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from federation.events.aspects import NODE_SPEC, TRUST_CHAIN
 from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2
@@ -279,7 +279,7 @@ class Identification:
         home = home_of(link_manager.replica.state, f"nodes/{node}")
         if client is None or home is None or client.identity.kind is not Kind.NODE:
             return
-        if freshness_of(link_manager.replica).reachable(home.domain) is not True:
+        if current_freshness(link_manager.replica).reachable(home.domain) is not True:
             return
         facts, run = link_manager.replica.state, self.hello.run
         if not link_manager.duplicate_agents.is_duplicate(facts, home.domain, node, run, now_s):

@@ -14,7 +14,7 @@ from controller.fleet.facts import Facts, home_of, state_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, legal_from, stage_of
 from controller.fleet.twin.domain import check_domain, is_known, nodes_in
 from controller.fleet.vertices import DOMAINS, NODES, ends_of
-from controller.replica.node_rules import required_node
+from controller.replica.node_rules import require_node
 from controller.rpc.rules.change import FactChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
@@ -169,7 +169,7 @@ def homes_of_ends(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, 
     homes = []
     for node, domain in ((spec.from_node, spec.from_domain), (spec.to_node, spec.to_domain)):
         if node:
-            homes.append(required_node(facts, f"nodes/{node}").home.domain)
+            homes.append(require_node(facts, f"nodes/{node}").home.domain)
         else:
             check_domain(facts, domain)
             homes.append(domain)

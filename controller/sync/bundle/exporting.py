@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.bundle.payloads import PayloadChoice
@@ -84,7 +84,7 @@ class Exporter:
         self._writer = BundleWriter(
             directory, self.manifest, signer, options.volume_bytes, options.recipient_public_key
         )
-        self._listed_blobs: set[Owned] = set()
+        self._listed_blobs: set[ContentClaim] = set()
         scope = options.peer.scope
         self.events_total = sum(
             max(0, stream_state.received - options.held.get(stream, 0))

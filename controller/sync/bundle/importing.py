@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.errors.exceptions import ServiceError
 from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.journal import Committed
-from controller.replica.owners import Owned
+from controller.replica.journal import CommitResult
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import open_in_thread, run_uninterrupted
 from controller.sync.bundle.authentication import open_bundle
@@ -112,7 +112,7 @@ class _RunResult(NamedTuple):
     new_events: int
 
 
-_Proposed = asyncio.Task[Committed[list[_RunResult]]]
+_Proposed = asyncio.Task[CommitResult[list[_RunResult]]]
 _Contents = Iterator[bundle_pb2.Content]
 
 
@@ -178,7 +178,9 @@ class Importer:
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
             if peer.is_parent:
-                owners = (Owned(each.domain, each.digest) for each in manifest.payload_owners)
+                owners = (
+                    ContentClaim(each.domain, each.digest) for each in manifest.payload_owners
+                )
                 await self._blobs.owners.uploaded.add(owners)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
                 self.phase, self.done = controller_pb2.IMPORT_PHASE_APPLYING, 0
@@ -266,7 +268,9 @@ class Importer:
         )
         contents, has_new_sbom = reader.contents(self._private_key), False
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
-            sboms = [Owned(chunk.domain, chunk.digest) for chunk in content.values if chunk.sbom]
+            sboms = [
+                ContentClaim(chunk.domain, chunk.digest) for chunk in content.values if chunk.sbom
+            ]
             has_new_sbom = has_new_sbom or bool(sboms and await lacking_chunks(self._blobs, sboms))
             if content.HasField("wanted_feeds"):
                 self._wanted_feeds = content.wanted_feeds
@@ -402,7 +406,7 @@ class Importer:
 
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPass, runs: Sequence[event_pb2.Run]
-    ) -> Committed[list[_RunResult]]:
+    ) -> CommitResult[list[_RunResult]]:
         """Submits runs in the same way as a sync session. Leaves out those that the log already holds."""
         state = self._replica.state
         verified = []
@@ -446,7 +450,7 @@ class Importer:
                 continue
             try:
                 if chunk.sbom:
-                    await store_chunk(self._blobs, Owned(domain, chunk.digest), chunk.data)
+                    await store_chunk(self._blobs, ContentClaim(domain, chunk.digest), chunk.data)
                 else:
                     await self._blobs.put(chunk.digest, chunk.data, domain)
             except BlobStoreError as error:

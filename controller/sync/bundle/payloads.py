@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from controller.fleet.supply.platforms import payloads_of
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.sync.bundle.needed import Content
 from federation.errors import NotFound
 from souverix.payloads.errors import PayloadAbsent, PayloadError
@@ -24,7 +24,7 @@ class PayloadChoice:
     included: list[payload_pb2.Payload] = field(default_factory=list)
     lacking: list[payload_pb2.Payload] = field(default_factory=list)
     #: The owners in the recipient's subtree, also of payloads that it has already.
-    owners: list[Owned] = field(default_factory=list)
+    owners: list[ContentClaim] = field(default_factory=list)
     #: The images to which the payloads belong.
     images: list[release_pb2.ImagePayloads] = field(default_factory=list)
     #: Digests of the included payloads that are packs of advisories.

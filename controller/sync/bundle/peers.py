@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from controller.config.sections import ControllerConfig
-from controller.replica.children import children_of
+from controller.replica.children import child_controllers
 from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Lane, StreamId
 from federation.state.retirement import retirement_message
@@ -64,7 +64,7 @@ def peer_of(config: ControllerConfig, state: FederationState, controller: str) -
 
 def resolve_peer_id(config: ControllerConfig, state: FederationState, name: str) -> str:
     """Returns the controller ID of the peer whose domain is `name`, or else `name`. Controller IDs take precedence."""
-    domains = dict(children_of(config, state))
+    domains = dict(child_controllers(config, state))
     if config.parent is not None:
         record = state.authority.records.get(config.controller.domain)
         domains[config.parent.controller] = record.parent if record is not None else ""
@@ -82,7 +82,7 @@ def link_with(config: ControllerConfig, state: FederationState, controller: str)
         record = state.authority.records.get(own_domain)
         role, domain = PeerRole.PARENT, record.parent if record is not None else ""
     else:
-        children = children_of(config, state)
+        children = child_controllers(config, state)
         if controller not in children:
             known = sorted([*children, *([config.parent.controller] if config.parent else [])])
             raise NotFound(

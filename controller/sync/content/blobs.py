@@ -23,9 +23,9 @@ from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataRestricted
 from controller.fleet.node_flags import HAS_BLOBS, may_be
-from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
-from controller.replica.children import children_of
-from controller.replica.owners import Owned
+from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
+from controller.replica.children import child_controllers
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms
@@ -63,10 +63,10 @@ NODES_PER_BATCH = 500
 class _Requests:
     """The chunks that are requested from one session's peer. Dictionaries keep the order."""
 
-    in_flight: set[Owned] = field(default_factory=set)
-    queued: dict[Owned, None] = field(default_factory=dict)
+    in_flight: set[ContentClaim] = field(default_factory=set)
+    queued: dict[ContentClaim, None] = field(default_factory=dict)
     #: All chunks that this peer may deliver: being looked up, to be requested, or requested.
-    expected: set[Owned] = field(default_factory=set)
+    expected: set[ContentClaim] = field(default_factory=set)
     #: True once all events received before this session were checked for missing chunks.
     compared: bool = False
     #: True while nothing is requested, because the peer has used up its limit.
@@ -88,7 +88,7 @@ class BlobExchange:
         self._budgets = budgets
         self._note_refusal = note_refusal
         self._requests: dict[SessionDriver, _Requests] = {}
-        self._waiters: dict[Owned, set[SessionDriver]] = {}
+        self._waiters: dict[ContentClaim, set[SessionDriver]] = {}
 
     def live(self, driver: SessionDriver) -> None:
         """Starts the exchange on a session. Requests the missing chunks of events that were received earlier."""
@@ -104,7 +104,7 @@ class BlobExchange:
 
     def arriving(self, driver: SessionDriver, runs: Iterable[event_pb2.Run]) -> None:
         """Delays the acknowledgement of arriving events until the chunks that they name are here."""
-        named: dict[tuple[StreamId, int], list[Owned]] = {}
+        named: dict[tuple[StreamId, int], list[ContentClaim]] = {}
         for run in runs:
             domain = run.stream.domain
             if run.stream.lane == int(Lane.TELEMETRY) and not (
@@ -122,13 +122,13 @@ class BlobExchange:
 
     def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         """Answers a peer's request for chunks."""
-        wanted = [Owned(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
+        wanted = [ContentClaim(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
         spawn(self._answer(driver, want.domain, wanted), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk from a peer, or the peer's message that it has lost the chunk."""
         requests = self._requests.get(driver)
-        if requests is not None and Owned(chunk.domain, chunk.digest) in requests.in_flight:
+        if requests is not None and ContentClaim(chunk.domain, chunk.digest) in requests.in_flight:
             spawn(self._receive_chunk(driver, requests, chunk), on_failure=driver.abort)
 
     async def _compare(self, driver: SessionDriver) -> None:
@@ -164,7 +164,7 @@ class BlobExchange:
             self._notify_waiters(sync_pb2.Chunk(**owned._asdict(), missing=True))
 
     async def _look_up(
-        self, driver: SessionDriver, requests: _Requests, chunks: Sequence[Owned]
+        self, driver: SessionDriver, requests: _Requests, chunks: Sequence[ContentClaim]
     ) -> None:
         missing = await self._blobs.missing_for_owners(chunks)
         await self._blobs.additions.copied()
@@ -174,7 +174,7 @@ class BlobExchange:
         self._request(driver, requests, missing)
 
     def _request(
-        self, driver: SessionDriver, requests: _Requests, chunks: Iterable[Owned] = ()
+        self, driver: SessionDriver, requests: _Requests, chunks: Iterable[ContentClaim] = ()
     ) -> None:
         """Requests these chunks too, as far as the limit on requested chunks allows."""
         for owned in chunks:
@@ -209,7 +209,7 @@ class BlobExchange:
     async def _receive_chunk(
         self, driver: SessionDriver, requests: _Requests, chunk: sync_pb2.Chunk
     ) -> None:
-        owned = Owned(chunk.domain, chunk.digest)
+        owned = ContentClaim(chunk.domain, chunk.digest)
         stored = await self._store(driver, chunk)
         requests.in_flight.discard(owned)
         self._request(driver, requests)
@@ -242,7 +242,9 @@ class BlobExchange:
         await self._blobs.additions.copied()
         return True
 
-    async def _answer(self, driver: SessionDriver, domain: str, chunks: Sequence[Owned]) -> None:
+    async def _answer(
+        self, driver: SessionDriver, domain: str, chunks: Sequence[ContentClaim]
+    ) -> None:
         if chunks and (restricted_by := self._restricting_domain(driver, domain)):
             await self._refuse(driver, chunks, restricted_by)
             return
@@ -278,7 +280,7 @@ class BlobExchange:
         return bool(restricting_domain(self._replica.state, BLOBS, domain, own_domain))
 
     async def _refuse(
-        self, driver: SessionDriver, chunks: Sequence[Owned], restricted_by: str
+        self, driver: SessionDriver, chunks: Sequence[ContentClaim], restricted_by: str
     ) -> None:
         """Refuses chunks. The parent requested them before it knew the policy, or in spite of it."""
         for owned in chunks:
@@ -289,7 +291,7 @@ class BlobExchange:
         )
         await self._note_refusal(driver, "WantChunks", DataRestricted(detail, domain=restricted_by))
 
-    def _add_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
+    def _add_waiter(self, driver: SessionDriver, owned: ContentClaim) -> bool:
         """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""
         has_capacity = owned in self._waiters or len(self._waiters) < MAX_AWAITED
         if driver not in self._requests or not has_capacity or not self._may_still_arrive(owned):
@@ -297,7 +299,7 @@ class BlobExchange:
         self._waiters.setdefault(owned, set()).add(driver)
         return True
 
-    def _remove_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
+    def _remove_waiter(self, driver: SessionDriver, owned: ContentClaim) -> bool:
         """Removes a parent's wait for a chunk. Returns False if there was none."""
         waiting = self._waiters.get(owned, set())
         if driver not in waiting:
@@ -308,24 +310,24 @@ class BlobExchange:
         return True
 
     def _notify_waiters(self, chunk: sync_pb2.Chunk) -> None:
-        owned = Owned(chunk.domain, chunk.digest)
+        owned = ContentClaim(chunk.domain, chunk.digest)
         for waiting in self._waiters.pop(owned, ()):
             if restricted_by := self._restricting_domain(waiting, chunk.domain):
                 spawn(self._refuse(waiting, [owned], restricted_by), on_failure=waiting.abort)
             else:
                 waiting.send(sync_pb2.Frame(chunk=chunk))
 
-    def _may_still_arrive(self, owned: Owned) -> bool:
+    def _may_still_arrive(self, owned: ContentClaim) -> bool:
         """Returns whether a child may still deliver a chunk, now or after it has reconnected."""
         if any(owned in requests.expected for requests in self._requests.values()):
             return True
         compared = {
             driver.session.peer for driver, requests in self._requests.items() if requests.compared
         }
-        return not compared.issuperset(children_of(self._replica.config, self._replica.state))
+        return not compared.issuperset(child_controllers(self._replica.config, self._replica.state))
 
 
-def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[Owned]]:
+def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[ContentClaim]]:
     """Returns the chunks that the events of a run name. Malformed events name none; they are handled
     when the run is accepted.
     """
@@ -341,7 +343,9 @@ def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[Owned]]:
     return named
 
 
-def _chunks_of(domain: str, inventory: observation_pb2.Inventory) -> list[Owned]:
+def _chunks_of(domain: str, inventory: observation_pb2.Inventory) -> list[ContentClaim]:
     """Returns the chunks that an inventory of a domain names. Invalid digests are left out."""
-    named = (Owned(domain, digest) for blob in inventory.blobs for digest in chunks_in(blob))
+    named = (
+        ContentClaim(domain, digest) for blob in inventory.blobs for digest in chunk_digests(blob)
+    )
     return [each for each in named if each.is_valid]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from controller.replica.additions import Additions, Item
+from controller.replica.additions import ContentFeed, Item
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD, ContentKind
 from souverix.payloads.deltas import DeltaPayloads
@@ -40,7 +40,7 @@ class KeptPayloads(DeltaPayloads):
         other_releases: Callable[[str], Collection[str]] | None = None,
     ) -> None:
         super().__init__(store, source, find_above, other_releases)
-        self.additions = Additions()
+        self.additions = ContentFeed()
         self._records = records
         #: Several replicas offer the same payload.
         self._copying = asyncio.Lock()

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
 from controller.fleet.supply.content_rights import may_have
-from controller.replica.owners import Owned, Owners
+from controller.replica.owners import ContentClaim, OwnerIndex
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from souverix.payloads.errors import PayloadAbsent, PayloadError, PayloadUnavailable
@@ -24,7 +24,7 @@ class PayloadRights:
     """The rights at one replica. The root has no `ask_parent`."""
 
     def __init__(
-        self, replica: Replica, owners: Owners, ask_parent: AskParent | None = None
+        self, replica: Replica, owners: OwnerIndex, ask_parent: AskParent | None = None
     ) -> None:
         self.owners = owners
         #: Digests of the payloads that every domain below may have: packs of advisories.
@@ -84,7 +84,7 @@ class PayloadRights:
     async def _ask(self, ask_parent: AskParent, digest: str) -> str:
         try:
             reply = await ask_parent(digest)
-            await self.owners.add(Owned(domain, digest) for domain in reply.domains)
+            await self.owners.add(ContentClaim(domain, digest) for domain in reply.domains)
         except (PayloadError, OSError) as error:
             return str(error)
         finally:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from controller.errors.exceptions import DataRestricted
 from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.content.blobs import MAX_IN_FLIGHT
@@ -172,7 +172,9 @@ class SbomExchange:
         if not is_declared or await read_stored(self._replica, self._blobs, sbom) is not None:
             self._forget(sbom)
             return []
-        return await lacking_chunks(self._blobs, (Owned(sbom.domain, c) for c in sbom.chunks))
+        return await lacking_chunks(
+            self._blobs, (ContentClaim(sbom.domain, c) for c in sbom.chunks)
+        )
 
     def _next_due(
         self, driver: SessionDriver, sboms: Iterable[DeclaredSbom]
@@ -227,7 +229,9 @@ class SbomExchange:
                 if driver.is_child:
                     self._budgets.of(driver.session.peer).take(Limited.BLOBS, 0, len(chunk.data))
                 if not chunk.missing:
-                    await store_chunk(self._blobs, Owned(sbom.domain, chunk.digest), chunk.data)
+                    await store_chunk(
+                        self._blobs, ContentClaim(sbom.domain, chunk.digest), chunk.data
+                    )
         except (BlobStoreError, OSError):
             while peer.expected or not peer.chunks.empty():
                 await (

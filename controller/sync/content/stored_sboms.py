@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from controller.fleet.facts import exists
 from controller.fleet.supply.content_rights import MAX_SBOM_BYTES, may_have
-from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
-from controller.replica.owners import Owned
+from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from federation.events.aspects import ARTIFACT
 from federation.events.codec import Write
@@ -32,7 +32,7 @@ class DeclaredSbom(NamedTuple):
     @classmethod
     def of(cls, domain: str, reference: observation_pb2.BlobRef) -> DeclaredSbom:
         """Returns the SBOM that a reference in an artifact of a domain names."""
-        return cls(domain, reference.digest, tuple(chunks_in(reference)))
+        return cls(domain, reference.digest, tuple(chunk_digests(reference)))
 
 
 def artifacts_of(state: FederationState, domain: str) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
@@ -55,7 +55,7 @@ def declared_sbom(state: FederationState, domain: str, digest: str) -> DeclaredS
     return None
 
 
-async def lacking_chunks(blobs: BlobStore, chunks: Iterable[Owned]) -> list[str]:
+async def lacking_chunks(blobs: BlobStore, chunks: Iterable[ContentClaim]) -> list[str]:
     """Returns the digests of those chunks that must still be sent for their domains. Raises `OSError`."""
     valid = [each for each in dict.fromkeys(chunks) if each.is_valid]
     unproven = await blobs.owners.uploaded.unproven(valid)
@@ -63,7 +63,7 @@ async def lacking_chunks(blobs: BlobStore, chunks: Iterable[Owned]) -> list[str]
     return [each.digest for each in valid if each in unproven or each.digest in missing]
 
 
-async def store_chunk(blobs: BlobStore, chunk: Owned, data: bytes) -> None:
+async def store_chunk(blobs: BlobStore, chunk: ContentClaim, data: bytes) -> None:
     """Stores a chunk that a peer has sent for a domain. Raises `BlobStoreError`, `OSError`."""
     await blobs.put(chunk.digest, data)
     await blobs.owners.uploaded.add([chunk])
@@ -79,7 +79,9 @@ async def read_stored(replica: Replica, blobs: BlobStore, sbom: DeclaredSbom) ->
     owners = await uploaded.of(sbom.digest)
     # Without an owner it can only be the blob of a node.
     is_uploaded = bool(owners) and may_have(state, own_domain, readers, sbom.digest, owners)
-    if not is_uploaded and await uploaded.unproven(Owned(sbom.domain, c) for c in sbom.chunks):
+    if not is_uploaded and await uploaded.unproven(
+        ContentClaim(sbom.domain, c) for c in sbom.chunks
+    ):
         return None
     try:
         content = await blobs.assemble(sbom.chunks, MAX_SBOM_BYTES)
@@ -88,5 +90,5 @@ async def read_stored(replica: Replica, blobs: BlobStore, sbom: DeclaredSbom) ->
     if content is not None and sha256_digest(content) != sbom.digest:
         return b""
     if content is not None and not is_uploaded:
-        await uploaded.add([Owned(sbom.domain, sbom.digest)])
+        await uploaded.add([ContentClaim(sbom.domain, sbom.digest)])
     return content

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from federation.rules.root_succession import root_keys_in_chain, sign_succession
 from souverix.cli.exit_codes import ExitCode
 from souverix.formats.bundle.root_chain import read_chain
@@ -38,7 +38,7 @@ def roots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Ed25519Signer
     signers = [Ed25519Signer.generate() for _ in range(3)]
     for number, signer in enumerate(signers):
         signer.save(tmp_path / f"root-{number}.pem")
-    genesis = make_genesis(signers[0], Ed25519Signer.generate(), "global-control", "global")
+    genesis = create_genesis(signers[0], Ed25519Signer.generate(), "global-control", "global")
     (tmp_path / "genesis.bin").write_bytes(genesis.SerializeToString())
     return signers
 

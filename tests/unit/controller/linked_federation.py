@@ -21,7 +21,7 @@ from controller.config.sections import (
 )
 from controller.config.upstream import SyncSection
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.handshake import VERSIONS
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
@@ -87,7 +87,7 @@ class Tree:
         signer.save(directory / "key.pem")
         genesis = directory / "genesis.bin"
         if not parent:
-            signed = make_genesis(self.root, signer, controller, domain)
+            signed = create_genesis(self.root, signer, controller, domain)
             genesis.write_bytes(signed.SerializeToString())
         config = ControllerConfig(
             ControllerSection(controller, domain, directory),

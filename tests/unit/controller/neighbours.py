@@ -26,7 +26,7 @@ from google.protobuf.message import Message
 from controller.auth.methods import API_MODULES
 from controller.config.sections import AccessSection
 from controller.replica.blobs import BlobStore
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
@@ -230,7 +230,7 @@ class Neighbours:
         digest = sha256_digest(BLOB)
         blobs = BlobStore(self.tree["zone-b"].config.blob_directory)
         await blobs.put(digest, BLOB)
-        await blobs.owners.reported.add([Owned("zone-b", digest)])
+        await blobs.owners.reported.add([ContentClaim("zone-b", digest)])
         chunk: dict[str, Any] = {"digest": digest, "size_bytes": len(BLOB)}
         blob = observation_pb2.BlobRef(name="logs", chunks=[chunk], **chunk)
         inventory = observation_pb2.Inventory(hostname=MARK, blobs=[blob])

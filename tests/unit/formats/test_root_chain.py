@@ -8,7 +8,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from federation.rules.root_succession import (
     MAX_SUCCESSIONS,
     genesis_hash,
@@ -27,7 +27,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import signing_key_pb2
 
 FIRST, SECOND, THIRD = (Ed25519PrivateKey.generate() for _ in range(3))
-GENESIS = make_genesis(Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global")
+GENESIS = create_genesis(Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global")
 
 
 def raw(key: Ed25519PrivateKey) -> bytes:
@@ -66,7 +66,7 @@ def test_only_the_root_at_the_end_names_the_next_one() -> None:
 
 def test_the_genesis_must_be_the_chains() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
-    another = make_genesis(
+    another = create_genesis(
         Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global"
     )
     with pytest.raises(RootFileRefused, match="the genesis is of another root or federation"):

@@ -5,14 +5,16 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from controller.main import main
-from controller.replica.writes import Executed, Forwarded, WriteCall, Writer
+from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, Writer
 
 _execute = Writer.execute
 
 
-async def _execute_or_drop(writer: Writer, call: WriteCall) -> Executed | Forwarded:
+async def _execute_or_drop(
+    writer: Writer, call: WriteCall
+) -> LocalWriteResult | ForwardedWriteResult:
     if call.method.endswith("/CreatePolicy") and call.request_id.endswith("0"):
-        return Forwarded(b"")
+        return ForwardedWriteResult(b"")
     return await _execute(writer, call)
 
 

@@ -88,7 +88,7 @@ class Distribution:
             }
             now_s = time.monotonic()
             if now_s > end_s or all(
-                now_s - r.heard_s > additions.SILENCE_S for r in behind.values()
+                now_s - r.heard_s > additions.FOLLOWER_TIMEOUT_S for r in behind.values()
             ):
                 return sorted(behind)
             await asyncio.sleep(INTERVAL_S)
@@ -198,7 +198,7 @@ class Distribution:
     async def _follow_replicas(self) -> None:
         exchange, fetchers = self._exchange, dict[tuple[str, str], Fetcher]()
         while True:
-            silent_s = time.monotonic() - additions.SILENCE_S
+            silent_s = time.monotonic() - additions.FOLLOWER_TIMEOUT_S
             others = {
                 (f"replica {replica}", each.address): each.stamp
                 for replica, each in exchange.replicas.items()

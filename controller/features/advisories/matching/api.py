@@ -32,7 +32,7 @@ from controller.features.supply.sboms.exposure import NEVER, OUTSIDE, RANK, RANK
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.fields import check_id
-from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
 from controller.rpc.paging import PageBudget, listed, page_of
@@ -85,7 +85,7 @@ class VulnerabilityQueries(Part):
     ) -> vulnerability_pb2.ListNodeVulnerabilitiesResponse:
         """Lists the vulnerabilities of a node. Raises `NotFound`."""
         subject = f"nodes/{check_id(request.node, 'node')}"
-        domain = required_node(self._state, subject).home.domain
+        domain = require_node(self._state, subject).home.domain
         row = self._replica.nodes.read_now(subject)
         survey = await self._matches.of_rows(np.array([] if row is None else [row], np.int64))
         async with self._turn:
@@ -131,7 +131,7 @@ class VulnerabilityQueries(Part):
         return self._with_age(await asyncio.to_thread(list_page, request, survey), domains)
 
     def _with_age(self, reply: Any, domains: Sequence[str]) -> Any:
-        if (as_of_time := freshness_of(self._replica).oldest(domains)) is not None:
+        if (as_of_time := current_freshness(self._replica).oldest(domains)) is not None:
             reply.as_of_time.CopyFrom(as_of_time)
         return reply
 

@@ -23,7 +23,7 @@ from controller.features.supply.sboms.store import PackageMatches
 from controller.fleet.facts import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt
-from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.paging import PageBudget, page_of
@@ -74,7 +74,7 @@ class SbomQueries(Part):
             counts=exposure_counts(result),
             version_scheme=question.scheme,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
-            as_of_time=freshness_of(self._replica).oldest(domains),
+            as_of_time=current_freshness(self._replica).oldest(domains),
         )
         exposures = (self._exposure(row, RANKED[result.item(row)], matches, ranks) for row in rows)
         reply.nodes.extend(takewhile(PageBudget().try_add, islice(exposures, page.size)))
@@ -90,7 +90,7 @@ class SbomQueries(Part):
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
         await self._replica.nodes.caught_up()
-        node_at = required_node(self._state, subject)
+        node_at = require_node(self._state, subject)
         lineage = NODE_SBOM.read(self._state, node_at.home.domain, subject) or facts_pb2.NodeSbom()
         reply = artifact_pb2.GetSbomLineageResponse(
             versions=lineage.versions,

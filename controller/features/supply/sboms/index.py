@@ -45,7 +45,7 @@ from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.ids import GROWTH
 from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.sync.content.sboms import SbomExchange
@@ -121,7 +121,7 @@ class LiveSboms:
         #: Nodes to check, `DOCUMENTS` to read missing documents of hosts, SBOMs of releases to read, and artifacts that
         #: have changed.
         self._queue: WorkQueue[str | DeclaredSbom | Key] = WorkQueue(type(self).__name__, errors)
-        self._documents: OrderedDict[Owned, Document] = OrderedDict()
+        self._documents: OrderedDict[ContentClaim, Document] = OrderedDict()
         #: Missing documents, and the nodes that have them.
         self._waiting: dict[_Claim, set[str]] = {}
         self._release_documents: OrderedDict[DeclaredSbom, Document] = OrderedDict()
@@ -288,7 +288,9 @@ class LiveSboms:
 
     async def _index_node(self, subject: str) -> None:
         domain, named = self.claim_of(subject)
-        document = await self._indexed(Owned(domain, named.digest)) if named is not None else None
+        document = (
+            await self._indexed(ContentClaim(domain, named.digest)) if named is not None else None
+        )
         row = self._row_of(subject)
         if row is None:
             return
@@ -351,7 +353,7 @@ class LiveSboms:
             self._release_documents.popitem(last=False)
         return document
 
-    async def _indexed(self, owned: Owned) -> Document | None:
+    async def _indexed(self, owned: ContentClaim) -> Document | None:
         """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
         if owned not in self._documents and not await self._blobs.owners.reported.unproven([owned]):
             entries = await asyncio.to_thread(self.store.lookup, {owned.digest})
@@ -359,7 +361,7 @@ class LiveSboms:
                 self._remember(owned, entries[owned.digest])
         return self._documents.get(owned)
 
-    def _remember(self, owned: Owned, document: Document) -> None:
+    def _remember(self, owned: ContentClaim, document: Document) -> None:
         self._documents[owned] = document
         if len(self._documents) > DOCUMENT_CACHE_SIZE:
             self._documents.popitem(last=False)
@@ -389,7 +391,7 @@ class LiveSboms:
         domain, reference = claim
         try:
             if await self._blobs.missing_for_owners(
-                Owned(domain, chunk) for chunk in reference.chunks
+                ContentClaim(domain, chunk) for chunk in reference.chunks
             ):
                 return None
             return await self._blobs.assemble(reference.chunks, MAX_SBOM_BYTES)
@@ -404,7 +406,7 @@ class LiveSboms:
                 self.nodes.put_host(row, INVALID, 0)
 
     async def _index(self, batch: dict[_Claim, Sbom | str]) -> None:
-        proven = {claim: Owned(claim[0], claim[1].digest) for claim in batch}
+        proven = {claim: ContentClaim(claim[0], claim[1].digest) for claim in batch}
         await self._blobs.owners.reported.add(proven.values())
         documents = [(proven[claim].digest, parsed) for claim, parsed in batch.items()]
         added = await self._add(documents)

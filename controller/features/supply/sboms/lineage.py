@@ -11,7 +11,7 @@ from controller.fleet.facts import Facts, exists, home_of, timestamp
 from controller.fleet.twin.component_views import (
     reported_version,
 )
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import ACTUAL_STATE, NODE_SBOM, NODE_SPEC
 from federation.writes.proposal import Proposal
@@ -66,7 +66,7 @@ class Lineage(Reconciler[str]):
             self._pending[subject] = observed
             self.queue.add(subject)
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         observed = self._pending.get(key, ())
         if observed and self._due(self.state, key, observed)[1]:

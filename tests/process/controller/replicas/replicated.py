@@ -97,7 +97,7 @@ class Replicas:
         for store in (self.hosts[name].blobs, self.hosts[name].payloads):
             await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")  # type: ignore[misc]
 
-    def _are_in_step(self, name: str, added: additions.Additions) -> bool:
+    def _are_in_step(self, name: str, added: additions.ContentFeed) -> bool:
         known = added._followers.keys()  # noqa: SLF001
         others = self.hosts.keys() - {name}
         return others <= known and not others & added.lacking().keys()
@@ -110,8 +110,8 @@ async def replicas(
     start_process: ProcessStarter,
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[Replicas]:
-    monkeypatch.setattr(additions, "POLL_S", 0.3)
-    monkeypatch.setattr(additions, "SILENCE_S", 60)
+    monkeypatch.setattr(additions, "POLL_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(additions, "FOLLOWER_TIMEOUT_S", 60)
     monkeypatch.setattr(copying, "INTERVAL_S", 0.3)
     monkeypatch.setattr(copying, "STORE_RETRY_S", 0.1)
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")

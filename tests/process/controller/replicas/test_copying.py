@@ -19,7 +19,7 @@ from controller.features.replicas import content
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.audit.entries import write_audit
 from controller.replica import compaction
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
 from souverix.payloads.errors import NoRoom
 from souverix.trust.channels import ClientTls
@@ -64,7 +64,7 @@ async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_
         await upload(stub, data)
     await replicas.stop("r2")
     with monkeypatch.context() as patched:
-        patched.setattr("controller.replica.additions.SILENCE_S", 0)
+        patched.setattr("controller.replica.additions.FOLLOWER_TIMEOUT_S", 0)
         for data in (b"deleted", b"uploaded again"):
             await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(data)))
         for data in (b"uploaded again", b"new"):
@@ -80,7 +80,7 @@ async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_
         assert set(host.payloads.store.kept()) == set(
             map(sha256_digest, (b"uploaded again", b"new"))
         )
-        assert await host.blobs.get_owned(Owned("zone", sha256_digest(b"chunk"))) == b"chunk"
+        assert await host.blobs.get_owned(ContentClaim("zone", sha256_digest(b"chunk"))) == b"chunk"
 
 
 async def test_a_full_replica_stops_no_upload_and_is_named(
@@ -124,7 +124,7 @@ async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payl
     second = await replicas.start("r2")
     await replicas.in_step("r1")
     monkeypatch.setattr(second.blobs, "put", lambda *_: asyncio.Event().wait())
-    monkeypatch.setattr("controller.replica.additions.SILENCE_S", 0.9)
+    monkeypatch.setattr("controller.replica.additions.FOLLOWER_TIMEOUT_S", 0.9)
     stub = replicas.stubs["r1"]
     uploading = asyncio.ensure_future(
         stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))

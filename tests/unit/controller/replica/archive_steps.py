@@ -7,7 +7,7 @@ import pytest
 from controller.config.history import HistorySection
 from controller.eventlog.archive.segment import Segment
 from controller.replica import retention
-from controller.replica.retention import Retention
+from controller.replica.retention import ArchivePruner
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import node_pb2
 from tests.components import running_app
@@ -45,5 +45,5 @@ async def archived(at: Compacting, count: int) -> list[Segment]:
     return at.log.only_archived()
 
 
-def kept(at: Compacting, history: HistorySection | None = None) -> Retention:
-    return Retention(at.replica, at.log, history or HistorySection())
+def kept(at: Compacting, history: HistorySection | None = None) -> ArchivePruner:
+    return ArchivePruner(at.replica, at.log, history or HistorySection())

@@ -16,7 +16,7 @@ from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.pki.signing import Ed25519Signer
 from controller.replica import compaction
-from controller.replica.compaction import Compaction
+from controller.replica.compaction import LogCompactor
 from controller.replica.replica import Replica
 from federation.events.aspects import POLICY
 from souverix.v1 import policy_pb2
@@ -49,7 +49,7 @@ class Compacting:
         archive = ArchiveDirectory(data_dir / "archive")
         self.log = ArchivedLog(self.stored_log, archive, limit_bytes)
         self.replica = Replica(config, self.log, SIGNER, NoLinks())
-        self.compaction = Compaction(self.replica, self.log, BUDGET_BYTES)
+        self.compaction = LogCompactor(self.replica, self.log, BUDGET_BYTES)
         self.life = asyncio.create_task(self.replica.run())
 
     async def write(self, count: int = 1) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from controller.replica.additions import Additions
+from controller.replica.additions import ContentFeed
 from souverix.internal.v1.content_pb2 import GetAdditionsRequest, GetAdditionsResponse
 
 
 class Following:
     """The replica r2. It is waited for from now on."""
 
-    def __init__(self, added: Additions) -> None:
+    def __init__(self, added: ContentFeed) -> None:
         self._added = added
         self._request = GetAdditionsRequest(replica="r2", has_index=True)
         added.expect(["r2"])

@@ -7,21 +7,21 @@ import asyncio
 import pytest
 
 from controller.replica import additions
-from controller.replica.additions import Additions, Item
+from controller.replica.additions import ContentFeed, Item
 from tests.unit.controller.replica.following import Following
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(additions, "POLL_S", 0)
-    monkeypatch.setattr(additions, "OTHERS_S", 0.01)
+    monkeypatch.setattr(additions, "POLL_TIMEOUT_S", 0)
+    monkeypatch.setattr(additions, "REPLICATION_GRACE_S", 0.01)
 
 
 async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(additions, "MAX_REMEMBERED", 2)
-    added = Additions()
+    monkeypatch.setattr(additions, "MAX_RECENT_ADDITIONS", 2)
+    added = ContentFeed()
     other = Following(added)
     assert (await other.ask()).has_gap
     for digests, has_gap in (("ab", False), ("cde", True), ("f", False)):
@@ -34,7 +34,7 @@ async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(
 
 
 async def test_one_copy_is_waited_for_and_the_slower_replica_is_named() -> None:
-    added = Additions()
+    added = ContentFeed()
     other = Following(added)
     added.expect(["r2", "r3"])
     added.add([Item()])

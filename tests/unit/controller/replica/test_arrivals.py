@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from controller.readmodel.changes import Changes
-from controller.replica.arrivals import Arrivals
+from controller.replica.arrivals import WriteArrivalWaiter
 from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, receipt_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -23,7 +23,7 @@ class Waiting:
         self.region = controller_below(self.root, "region-a-control", "region-a")
         self.state: FederationState = self.root.replayed()
         self.changes = Changes()
-        self.arrivals = Arrivals(self.state, self.changes)
+        self.arrivals = WriteArrivalWaiter(self.state, self.changes)
 
     def hear(self) -> None:
         """Takes in what the region wrote."""

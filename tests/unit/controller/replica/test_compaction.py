@@ -46,7 +46,7 @@ async def test_beyond_the_budget_the_older_half_leaves_the_store(leader: Compact
     before = (await leader.log.store.space()).file_bytes
     await leader.compaction.run_once()
 
-    assert 0 < leader.kept_bytes() <= BUDGET_BYTES * compaction.TRIM_TARGET_SHARE
+    assert 0 < leader.kept_bytes() <= BUDGET_BYTES * compaction.TRIM_TARGET_FRACTION
     assert leader.log.start > 60
     storage = leader.replica.log_storage
     assert storage is not None

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import asyncio
 
-from controller.replica.durability import Durability
+from controller.replica.durability import DurabilityTracker
 from federation.events.identifiers import Lane, Origin, StreamId
 
 STATE = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
@@ -10,7 +10,7 @@ CONTROL = STATE._replace(lane=Lane.CONTROL)
 
 
 async def test_level_is_reached_up_to_the_highest_acknowledged_number() -> None:
-    durability = Durability()
+    durability = DurabilityTracker()
     assert durability.reached("global", STATE) == 0
     await durability.advance("global", {STATE: 5})
     await durability.advance("global", {STATE: 3, CONTROL: 1})
@@ -19,7 +19,7 @@ async def test_level_is_reached_up_to_the_highest_acknowledged_number() -> None:
 
 
 async def test_domains_hold_a_write_only_with_all_its_positions() -> None:
-    durability = Durability()
+    durability = DurabilityTracker()
     await durability.advance("region-a", {STATE: 5, CONTROL: 2})
     await durability.advance("global", {STATE: 5})
     positions = [(STATE, 5), (CONTROL, 1)]
@@ -28,7 +28,7 @@ async def test_domains_hold_a_write_only_with_all_its_positions() -> None:
 
 
 async def test_waiting_ends_when_all_positions_are_acknowledged() -> None:
-    durability = Durability()
+    durability = DurabilityTracker()
     waiting = asyncio.ensure_future(durability.wait("global", [(STATE, 5), (CONTROL, 1)], 10))
     await asyncio.sleep(0)
     await durability.advance("global", {STATE: 5})
@@ -40,17 +40,17 @@ async def test_waiting_ends_when_all_positions_are_acknowledged() -> None:
 
 
 async def test_what_is_durable_already_is_not_waited_for() -> None:
-    durability = Durability()
+    durability = DurabilityTracker()
     await durability.advance("global", {STATE: 5})
     assert await durability.wait("global", [(STATE, 5)], 0) is True
 
 
 async def test_waiting_ends_with_its_time() -> None:
-    assert await Durability().wait("global", [(STATE, 1)], 0.01) is False
+    assert await DurabilityTracker().wait("global", [(STATE, 1)], 0.01) is False
 
 
 async def test_many_may_wait_for_different_numbers() -> None:
-    durability = Durability()
+    durability = DurabilityTracker()
     waits = [asyncio.ensure_future(durability.wait("global", [(STATE, n)], 10)) for n in (1, 2, 3)]
     await asyncio.sleep(0)
     await durability.advance("global", {STATE: 2})

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from controller.pki.signing import Ed25519Signer
-from controller.replica.genesis import make_genesis
+from controller.replica.genesis import create_genesis
 from federation.rules.root_succession import genesis_message
 from federation.state.state import FederationState
 from souverix.trust.keys import Ed25519Verifier
@@ -10,7 +10,7 @@ from souverix.v1 import authority_pb2
 
 def test_a_genesis_names_the_roots_controller_and_is_signed_by_the_root_key_alone() -> None:
     root, key = Ed25519Signer.generate(), Ed25519Signer.generate()
-    genesis = make_genesis(root, key, "global-control", "global")
+    genesis = create_genesis(root, key, "global-control", "global")
     assert genesis.authority.master_of_record == genesis.authority.controller == "global-control"
     assert genesis.authority.level == authority_pb2.AUTHORITY_LEVEL_GLOBAL
     assert genesis.key.public_key == key.public_key
@@ -22,7 +22,7 @@ def test_a_genesis_names_the_roots_controller_and_is_signed_by_the_root_key_alon
 
 def test_a_genesis_that_was_changed_is_good_no_more() -> None:
     root, key = Ed25519Signer.generate(), Ed25519Signer.generate()
-    genesis = make_genesis(root, key, "global-control", "global")
+    genesis = create_genesis(root, key, "global-control", "global")
     state = FederationState("global-control", Ed25519Verifier(), root.public_key)
     assert state.keys.roots.is_genesis_valid(genesis)
     genesis.authority.master_of_record = "somebody-else"

@@ -23,10 +23,10 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import (
     IDLE_ITERATIONS,
     MAX_PROPOSED_BYTES,
+    MAX_QUEUED_REQUESTS,
     MAX_REQUESTS_PER_COMMIT,
-    MAX_WAITING,
-    SLICE_S,
-    Committed,
+    TIME_SLICE_S,
+    CommitResult,
     Journal,
     RebuildRequired,
 )
@@ -78,7 +78,7 @@ class Bench:
             self._on_applied,
         )
 
-    async def write(self, number: int, version: str = "v1") -> Committed[int]:
+    async def write(self, number: int, version: str = "v1") -> CommitResult[int]:
         """Writes a policy; the value is the number its event was given."""
         return await self.journal.submit(lambda p: put(p, number, version))
 
@@ -161,7 +161,7 @@ async def test_writes_that_keep_coming_do_not_put_a_commit_off_for_ever(bench: B
 
 def slowly(proposal: Proposal, number: int) -> int:
     """Drafts for longer than other tasks should wait."""
-    Clock.running().block(seconds=2 * SLICE_S)
+    Clock.running().block(seconds=2 * TIME_SLICE_S)
     return put(proposal, number)
 
 
@@ -227,7 +227,7 @@ async def test_refused_request_takes_only_its_own_drafts_with_it(bench: Bench) -
     assert isinstance(results[1], EtagMismatch)
     assert bench.version(1) == "last"
     assert bench.version(2) is None
-    assert [r.value for r in (results[0], results[2]) if isinstance(r, Committed)] == [2, 3]
+    assert [r.value for r in (results[0], results[2]) if isinstance(r, CommitResult)] == [2, 3]
 
 
 async def test_request_sees_the_drafts_gathered_before_it(bench: Bench) -> None:
@@ -348,7 +348,7 @@ async def test_fault_of_the_process_ends_the_journal_and_leaves_nobody_waiting(
 
 async def test_more_writes_than_may_wait_are_refused_at_once(bench: Bench) -> None:
     await bench.holding()
-    writes = [asyncio.ensure_future(bench.write(n % 5)) for n in range(MAX_WAITING)]
+    writes = [asyncio.ensure_future(bench.write(n % 5)) for n in range(MAX_QUEUED_REQUESTS)]
     await asyncio.sleep(0)
     with pytest.raises(JournalOverloaded):
         await bench.write(1)
@@ -395,7 +395,7 @@ async def test_request_too_large_for_any_commit_harms_only_itself(bench: Bench) 
     await asyncio.sleep(0)
     bench.log.gate.set()
     results = await gathered(small, large, other)
-    assert [type(r) for r in results] == [Committed, CommitTooLarge, Committed]
+    assert [type(r) for r in results] == [CommitResult, CommitTooLarge, CommitResult]
     assert (bench.version(1), bench.version(2), bench.version(3)) == ("v1", None, "v1")
 
 

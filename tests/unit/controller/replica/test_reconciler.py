@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
@@ -54,7 +54,7 @@ class Copier(Reconciler[str]):
             if key.subject.startswith("policies/p"):
                 self.queue.add(key.subject)
 
-    async def reconcile(self, key: str) -> Outcome:
+    async def reconcile(self, key: str) -> ReconcileResult:
         return None if self.has_copied(key) else partial(self._copy, subject=key)
 
     def has_copied(self, subject: str) -> bool:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from controller.replica.recovery import PARENT_TIMEOUT_S, Recovery
+from controller.replica.recovery import PARENT_TIMEOUT_S, StreamRecovery
 
 
 def test_the_past_is_known_once_the_parent_has_given_it_back() -> None:
     given_back: list[bool | None] = [None]
     now_s = [0.0]
-    past = Recovery(lambda: given_back[0], lambda: now_s[0])
+    past = StreamRecovery(lambda: given_back[0], lambda: now_s[0])
     assert not past.is_complete()
     given_back[0], now_s[0] = False, 10 * PARENT_TIMEOUT_S
     assert not past.is_complete()
@@ -20,7 +20,7 @@ def test_the_past_is_known_once_the_parent_has_given_it_back() -> None:
 
 def test_a_parent_out_of_reach_is_not_waited_for() -> None:
     now_s = [5.0]
-    past = Recovery(lambda: None, lambda: now_s[0])
+    past = StreamRecovery(lambda: None, lambda: now_s[0])
     assert not past.is_complete()
     now_s[0] += PARENT_TIMEOUT_S
     assert past.is_complete()

@@ -17,8 +17,8 @@ from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable
 from controller.eventlog.port import Head
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from controller.replica import retention, shortening
-from controller.replica.retention import Retention
-from controller.replica.shortening import Job, run_job
+from controller.replica.retention import ArchivePruner
+from controller.replica.shortening import PruningJob, run_job
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
@@ -42,7 +42,7 @@ __all__ = ["few_at_once", "leader", "small_segments"]
 
 async def in_this_process(_: str, stdin: bytes) -> bytes:
     """Does the work of the child process, which has the lowest priority and takes seconds on a busy machine."""
-    return b"%d" % run_job(Job.from_json(stdin))
+    return b"%d" % run_job(PruningJob.from_json(stdin))
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +50,7 @@ def _no_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "run_module", in_this_process)
 
 
-async def look(retained: Retention, days: int) -> None:
+async def look(retained: ArchivePruner, days: int) -> None:
     """Does all that is due some days from now."""
     for passed_ms in (0, days * DAY_MS):
         await retained.run_once(wall_clock_ms() + passed_ms, passed_ms)
@@ -94,7 +94,7 @@ async def test_a_replica_that_lost_its_store_replays_a_shortened_log(
         await again.stop()
 
 
-def on_hold(at: Compacting, domain: str) -> Retention:
+def on_hold(at: Compacting, domain: str) -> ArchivePruner:
     """Returns a retention with a hold, in a tree in which `region` has the children `zone` and `other`."""
     for name, parent in (("region", ""), ("zone", "region"), ("other", "region")):
         at.replica.state.authority.put(authority_pb2.AuthorityRecord(domain=name, parent=parent))
@@ -128,7 +128,7 @@ async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(
 ) -> None:
     before = await archived(leader, 150)
     directory = leader.log.directory
-    run_job(Job(str(directory.path), [file_name(before[0])], [], {}))
+    run_job(PruningJob(str(directory.path), [file_name(before[0])], [], {}))
     await look(on_hold(leader, "other"), 500)
     assert leader.log.segments[0].level
     assert directory.file_of(before[0]).exists()
@@ -188,7 +188,7 @@ async def test_near_its_limit_a_log_keeps_less_history_than_configured(
     tight = await restarted(leader, tmp_path, int(used_bytes / 0.9))
     try:
         before = (await tight.log.storage()).used_share
-        assert before > retention.DISK_PRESSURE_SHARE
+        assert before > retention.DISK_PRESSURE_FRACTION
         await kept(tight).make_room(wall_clock_ms())
         assert (await tight.log.storage()).used_share < before
         assert tight.log.segments[0].level
@@ -258,7 +258,7 @@ async def test_a_segment_replaces_its_parts_however_often_they_were_shortened(
     log = leader.log
     for count in (1, 1, 2):
         names = [file_name(each) for each in log.segments[:count]]
-        run_job(Job(str(log.directory.path), names, [], {}))
+        run_job(PruningJob(str(log.directory.path), names, [], {}))
         await log.drop_replaced()
     assert {path.name for path in log.directory.path.iterdir()} == set(map(file_name, log.segments))
 

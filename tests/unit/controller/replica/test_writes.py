@@ -17,13 +17,13 @@ from controller.errors.exceptions import (
     WriteOutcomeUnknown,
 )
 from controller.eventlog.errors import LogUnavailable, OutcomeUnknown
-from controller.replica.durability import Durability
+from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal
 from controller.replica.node_rules import VERSIONS, check_autonomy
 from controller.replica.writes import (
     MAX_REQUEST_ID_BYTES,
-    Executed,
-    Forwarded,
+    ForwardedWriteResult,
+    LocalWriteResult,
     WriteCall,
     WriteContext,
     Writer,
@@ -75,7 +75,7 @@ class Bench:
     def __init__(self, log: GatedLog) -> None:
         self.log = log
         self.link = Link()
-        self.durability = Durability()
+        self.durability = DurabilityTracker()
         root = root_controller()
         self.region = MemoryController("region-a-control", "region-a", root.root_signer)
         zone = MemoryController("edge-a1-control", "edge-a1", root.root_signer)
@@ -146,7 +146,7 @@ class Bench:
 
     async def receipt(self, call: WriteCall) -> receipt_pb2.WriteReceipt:
         executed = await self.writer.execute(call)
-        assert isinstance(executed, Executed)
+        assert isinstance(executed, LocalWriteResult)
         return executed.receipt
 
     def versions(self, domain: str = "region-a", policy: str = "p1") -> list[str]:
@@ -370,7 +370,7 @@ async def test_write_of_anothers_domain_is_passed_on_while_the_link_is_up(bench:
     bench.link.up = {"edge-a1-control"}
     call = bench.call(domain="edge-a1", request_id="r1")
     forwarded = await bench.writer.execute(call)
-    assert forwarded == Forwarded(b"their response")
+    assert forwarded == ForwardedWriteResult(b"their response")
     [(controller, method, request, caller)] = bench.link.sent
     assert (controller, method, caller) == ("edge-a1-control", METHOD, call.caller)
     assert policy_pb2.UpdatePolicyRequest.FromString(request).request_id == "r1"
@@ -446,7 +446,7 @@ async def test_write_passed_on_with_unknown_outcome_is_never_made_here_instead(
     assert other.unconfirmed
 
     bench.link.up = {"edge-a1-control"}
-    assert await bench.writer.execute(call) == Forwarded(b"their response")
+    assert await bench.writer.execute(call) == ForwardedWriteResult(b"their response")
 
 
 @pytest.mark.parametrize("failure", [NOT_SENT, REFUSED])

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controller.config.upstream import SyncSection
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -42,12 +42,12 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
 
 async def sync(tree: Tree) -> None:
     """Makes the region sync now, and waits until the top knows of it."""
-    top, began_ms = tree["global"], freshness_of(tree["global"].replica).now_ms
+    top, began_ms = tree["global"], current_freshness(tree["global"].replica).now_ms
     async for _ in tree["region"].links.sync_now(20):
         pass
     due_ms = began_ms + INTERVAL_S * 1000 - 2
     await until(
-        lambda: (freshness_of(top.replica).next_sync_ms("region") or 0) >= due_ms, "the sync"
+        lambda: (current_freshness(top.replica).next_sync_ms("region") or 0) >= due_ms, "the sync"
     )
 
 
@@ -101,11 +101,11 @@ async def test_only_the_parent_finds_it_overdue_and_a_level_cut_off_from_it_does
     await region.stop()
     await top.stop()
     await area.clock.advance(seconds=INTERVAL_S + 125)
-    await until(lambda: not freshness_of(area.replica).schedules("region"), "the record")
+    await until(lambda: not current_freshness(area.replica).schedules("region"), "the record")
     peer = await peer_at(area, region.name)
     assert peer.state == controller_pb2.PEER_STATE_DISCONNECTED
     assert "overdue" in peer.last_error
-    assert not freshness_of(area.replica).is_between_syncs("region")
+    assert not current_freshness(area.replica).is_between_syncs("region")
     await area.clock.advance(seconds=5)
     assert any("sync overdue" in cause for cause in await cut_off_at(area))
     await area.stop()
@@ -197,7 +197,7 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
     link = facts_pb2.PeerLink(
         state=facts_pb2.PEER_LINK_STATE_DOWN,
-        next_sync_time={"seconds": freshness_of(top.replica).now_ms // 1000 + hours * 3600},
+        next_sync_time={"seconds": current_freshness(top.replica).now_ms // 1000 + hours * 3600},
         sync_interval={"seconds": hours * 3600},
     )
     await area.write(key, link, f"controller:{area.name}")
@@ -223,6 +223,6 @@ async def test_a_sync_of_its_region_makes_an_air_gapped_zone_no_younger(tmp_path
             await region.receive_from(zone)
             await top.clock.advance(seconds=30)
             await sync(tree)
-            freshness = freshness_of(top.replica)
+            freshness = current_freshness(top.replica)
             assert 29_000 < freshness.now_ms - (freshness.as_of_ms("zone") or 0) < 40_000
             assert freshness.next_sync_ms("zone") is None

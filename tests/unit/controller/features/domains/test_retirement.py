@@ -15,7 +15,7 @@ from google.protobuf import message_factory
 
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
-from controller.replica.children import why_taken
+from controller.replica.children import id_conflict_reason
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.peers import peer_of
 from controller.telemetry import catalogue
@@ -286,8 +286,8 @@ async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tre
     request = domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"})
     with pytest.raises(AlreadyExists):
         await top.api.create_domain(request, ALICE)
-    assert "is retired" in why_taken(top.state, "zone", "other-control", "global")
-    assert why_taken(top.state, "other", "zone-control", "global")
+    assert "is retired" in id_conflict_reason(top.state, "zone", "other-control", "global")
+    assert id_conflict_reason(top.state, "other", "zone-control", "global")
 
 
 async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(tree: Tree) -> None:

@@ -17,7 +17,7 @@ from controller.config.file import load_config
 from controller.features.enrollment.api import check_spec
 from controller.features.enrollment.issued_users import leave_for_audit
 from controller.pki.signing import Ed25519Signer
-from controller.replica.children import children_of
+from controller.replica.children import child_controllers
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.downstream import Downstream
@@ -79,7 +79,7 @@ async def reason_of(call: Any) -> str:
 
 
 def children(parent: Enrolling) -> dict[str, str]:
-    return children_of(parent.replica.config, parent.replica.state)
+    return child_controllers(parent.replica.config, parent.replica.state)
 
 
 async def test_a_child_is_a_fact_and_may_repeat_its_join_also_after_a_restart(

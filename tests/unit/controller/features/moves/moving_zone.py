@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from controller.features.moves.switch import Moved, complete_switch
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import current_freshness
 from federation.state.moves import known_moves
 from souverix.v1 import (
     artifact_pb2,
@@ -66,7 +66,7 @@ async def move_when(root: Controller, said: str) -> move_pb2.Move:
 
 
 async def in_sync(root: Controller, domain: str) -> None:
-    await until(lambda: freshness_of(root.replica).reachable(domain), f"the link of {domain}")
+    await until(lambda: current_freshness(root.replica).reachable(domain), f"the link of {domain}")
 
 
 async def stopped_for_the_switch(zone: Controller) -> None:

@@ -8,8 +8,8 @@ from google.rpc import code_pb2
 
 from controller.features.nodes.batches import MAX_ITEMS
 from controller.replica.writes import (
-    Executed,
-    Forwarded,
+    ForwardedWriteResult,
+    LocalWriteResult,
     WriteCall,
     WriteContext,
     item_request_id,
@@ -240,7 +240,7 @@ async def test_decision_that_runs_again_tells_of_its_last_run_only(
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     execute = root.replica.writer.execute
 
-    async def execute_twice(call: WriteCall) -> Executed | Forwarded:
+    async def execute_twice(call: WriteCall) -> LocalWriteResult | ForwardedWriteResult:
         def decide(context: WriteContext) -> None:
             mark = context.proposal.mark()
             gone = facts_pb2.Existence(exists=False)

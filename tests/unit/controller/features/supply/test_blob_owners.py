@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from controller.replica.blobs import ChunkMissing
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
@@ -171,6 +171,6 @@ async def test_a_zone_that_names_a_foreign_chunk_owns_it_at_no_level(tmp_path: P
             await until(partial(acknowledged, region, stream), "the acknowledgement at the top")
         for place in (region, top):
             blobs = place.host.blobs
-            assert await blobs.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
+            assert await blobs.get_owned(ContentClaim(THEIRS, DIGEST)) == DOCUMENT
             with pytest.raises(ChunkMissing):
-                await blobs.get_owned(Owned(OURS, DIGEST))
+                await blobs.get_owned(ContentClaim(OURS, DIGEST))

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from controller.replica.blobs import BlobStore, ChunkMissing
-from controller.replica.owners import Owned
+from controller.replica.owners import ContentClaim
 from controller.sync.content import blobs
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
@@ -89,8 +89,8 @@ async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_
 async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.additions.POLL_S", 0)
-    monkeypatch.setattr("controller.replica.additions.SILENCE_S", 3600)
+    monkeypatch.setattr("controller.replica.additions.POLL_TIMEOUT_S", 0)
+    monkeypatch.setattr("controller.replica.additions.FOLLOWER_TIMEOUT_S", 3600)
     zone, top = pair["zone"], pair["global"]
     other = Following(top.host.blobs.additions)
     stream = await observe(zone, "n1", b"one")
@@ -138,7 +138,7 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
     await put(store_of(zone), digest, b"just in time", "zone")
     looked = []
 
-    async def get_late(store: BlobStore, wanted: Owned) -> bytes:
+    async def get_late(store: BlobStore, wanted: ContentClaim) -> bytes:
         try:
             return await get(store, wanted)
         except ChunkMissing:
