@@ -1,7 +1,7 @@
-"""The controller's side of the agents' streams.
+"""The controller's side of the agent protocol.
 
-A `Link` is one stream to one agent. It has a bounded outbox, which is sent only while the leadership lease is valid.
-`Links` is the table of all links. `ReportIntake` turns the agents' reports into events. `Dispatcher` delivers commands
-and receives their results. Heartbeats only update the table; `ConnectivityRecorder` records the opening and the loss of
-links as events. All links belong to one leadership and end with it.
+A `Link` is a stream to one agent. Its bounded outbox is only drained while the leader's lease is valid. `Links` is the
+table of all links. `ReportIntake` turns agent reports into events. `Dispatcher` delivers commands and receives their
+results. Heartbeats only update in-memory state, and `ConnectivityRecorder` writes an event when a node's connectivity
+changes. All links are closed when the replica loses leadership.
 """

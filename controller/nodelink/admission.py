@@ -1,9 +1,9 @@
-"""Bounds the work for nodes that connect, so that a storm of them delays neither linked nodes nor the lease.
+"""Admission control for connecting nodes, so that a reconnect storm cannot starve existing links or lease renewal.
 
-A return has up to three steps in which the controller works, and it waits for the network between them. Each step needs
-a place. No place is held between steps, so a slow or silent caller delays nobody. Later steps go first: begun returns
-are finished before others begin. Nodes wait on their open streams, and one that has left costs nothing more.
-Decision 110 has the reasons.
+A reconnect has up to three stages of controller work (hello, proof and replay), separated by network round trips. Each
+stage needs a slot. Slots are released between stages, so a slow or unresponsive agent does not block others. Later
+stages have priority, so reconnects in progress finish before new ones start. Nodes queue on their open streams, which
+avoids repeated TLS handshakes, and a node that disconnects is removed from the queue.
 """
 
 from __future__ import annotations
@@ -16,98 +16,100 @@ import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Hashable
 
-from controller.fleet.connectivity.timing import RETURNS_PER_S
+from controller.fleet.connectivity.timing import RECONNECTS_PER_S
 from controller.nodelink.handshake import ConnectionRejected
 from controller.nodelink.links import Links
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.agent.v1 import nodelink_pb2
 
-#: Steps in progress at once: enough to fill the log's commits.
-PLACES = 128
+#: Maximum number of concurrent stages. Enough to fill the event log's commits.
+MAX_SLOTS = 128
 
-#: Longest time that a step keeps its place. One that takes longer waits for something else than the processor, such as
-#: a blob from its node, or its node's budget. It goes on without a place.
+#: Maximum time that a stage holds its slot. A slower stage is not CPU-bound (it may be waiting for a blob or for the
+#: node's budget), and continues without a slot.
 MAX_HOLD_S = 1.0
 
-#: Steps that start in one turn of the event loop. Each takes about a millisecond, and all other work waits meanwhile.
-STEPS_PER_TURN = 4
+#: Slots granted per event loop iteration. Each stage blocks the loop for about a millisecond.
+GRANTS_PER_ITERATION = 4
 
-#: Hellos that may wait: twice the nodes of a full zone.
+#: Maximum number of queued hello frames: twice the node count of a full zone.
 MAX_WAITING = 20_000
 
-#: The handshake timeout of agents that name none.
+#: The handshake timeout to assume if the agent does not specify one.
 DEFAULT_HANDSHAKE_TIMEOUT_S = 120.0
 
-#: A hello waits for at most this share of its agent's timeout, less `HANDSHAKE_RESERVE_S`, and at most `MAX_WAIT_S`.
-#: The rest is for the handshake itself.
-WAIT_SHARE = 0.8
+#: A hello is queued for at most this fraction of the agent's timeout, minus `HANDSHAKE_RESERVE_S`, capped at
+#: `MAX_WAIT_S`. The remaining time is reserved for the handshake.
+WAIT_FRACTION = 0.8
 HANDSHAKE_RESERVE_S = 2.5
 MAX_WAIT_S = 300.0
 
-#: More hellos than this in a second are a storm.
+#: Rate of hello frames above which a reconnect storm is assumed.
 STORM_PER_S = 20
 
-#: Shortest time after which an agent that was sent away comes again.
+#: Minimum retry delay for an agent that is rejected because the controller is busy.
 MIN_RETRY_S = 1.0
 
 
-class Stage(enum.IntEnum):
-    """The steps of a return, most urgent first."""
+class ReconnectStage(enum.IntEnum):
+    """The stages of a reconnect, highest priority first."""
 
     REPLAY = enum.auto()
     PROOF = enum.auto()
     HELLO = enum.auto()
 
 
-class Places:
-    """Gives out the places: by stage, and within a stage in the order of arrival."""
+class AdmissionSlots:
+    """Grants slots by stage priority, and in FIFO order within a stage."""
 
     def __init__(self) -> None:
-        self._queues = {stage: OrderedDict[asyncio.Future[None], None]() for stage in Stage}
+        self._queues = {
+            stage: OrderedDict[asyncio.Future[None], None]() for stage in ReconnectStage
+        }
         self._held: set[asyncio.Future[None]] = set()
         self._is_scheduled = False
 
     @contextlib.asynccontextmanager
-    async def take(self, stage: Stage) -> AsyncIterator[None]:
-        """Waits for a place, and holds it during the block, for at most `MAX_HOLD_S`."""
+    async def take(self, stage: ReconnectStage) -> AsyncIterator[None]:
+        """Waits for a slot and holds it until the block exits or `MAX_HOLD_S` elapses."""
         loop = asyncio.get_running_loop()
-        place: asyncio.Future[None] = loop.create_future()
-        self._queues[stage][place] = None
+        slot: asyncio.Future[None] = loop.create_future()
+        self._queues[stage][slot] = None
         self._schedule()
         try:
-            await place
-            expiry = loop.call_later(MAX_HOLD_S, self._release, place)
+            await slot
+            expiry = loop.call_later(MAX_HOLD_S, self._release, slot)
             try:
                 yield
             finally:
                 expiry.cancel()
         finally:
-            self._queues[stage].pop(place, None)
-            self._release(place)
+            self._queues[stage].pop(slot, None)
+            self._release(slot)
 
-    def _release(self, place: asyncio.Future[None]) -> None:
-        self._held.discard(place)
+    def _release(self, slot: asyncio.Future[None]) -> None:
+        self._held.discard(slot)
         self._schedule()
 
     def _schedule(self) -> None:
-        if not self._is_scheduled and len(self._held) < PLACES and any(self._queues.values()):
+        if not self._is_scheduled and len(self._held) < MAX_SLOTS and any(self._queues.values()):
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._grant)
 
     def _grant(self) -> None:
         self._is_scheduled = False
-        limit = min(PLACES, len(self._held) + STEPS_PER_TURN)
+        limit = min(MAX_SLOTS, len(self._held) + GRANTS_PER_ITERATION)
         for queue in self._queues.values():
             while queue and len(self._held) < limit:
-                place, _ = queue.popitem(last=False)
-                if not place.cancelled():
-                    self._held.add(place)
-                    place.set_result(None)
+                slot, _ = queue.popitem(last=False)
+                if not slot.cancelled():
+                    self._held.add(slot)
+                    slot.set_result(None)
         self._schedule()
 
 
 class _RateLimit:
-    """A limit that an operator has set on the nodes admitted per second. Nodes pass in the order of arrival."""
+    """An operator-configured limit on the number of nodes admitted per second. Nodes are admitted in FIFO order."""
 
     def __init__(self, per_s: float) -> None:
         self.per_s = per_s
@@ -116,18 +118,21 @@ class _RateLimit:
 
     async def wait(self) -> None:
         async with self._queue:
-            # This waits for a rate limit, not for an event.
+            # Sleep until the token bucket refills; there is no event to wait for.
             while not self._tokens.take(now_s := time.monotonic()):  # noqa: ASYNC110
                 await asyncio.sleep(self._tokens.wait_s(now_s))
 
 
-class Admission:
-    """The nodes that wait to connect to one replica. The rates limit those with and without a backlog, if set."""
+class AdmissionQueue:
+    """Queues the nodes that are connecting to this replica.
+
+    `behind_per_s` and `in_sync_per_s` optionally limit the admission rate of nodes with and without a backlog.
+    """
 
     def __init__(
         self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None
     ) -> None:
-        self.places = Places()
+        self.places = AdmissionSlots()
         self._links = links
         self._behind = _RateLimit(behind_per_s) if behind_per_s else None
         self._in_sync = _RateLimit(in_sync_per_s) if in_sync_per_s else None
@@ -136,19 +141,22 @@ class Admission:
 
     @property
     def waiting(self) -> int:
-        """Number of hellos that wait."""
+        """The number of queued hello frames."""
         return len(self._waiting)
 
     async def admit(self, hello: nodelink_pb2.AgentHello, caller: str, *, is_behind: bool) -> None:
-        """Returns when it is the turn of a hello. `caller` is who has opened its stream; "" without TLS.
+        """Waits until the controller has capacity to process a hello frame.
 
-        A caller has one waiting hello for a node. Another replaces it, because the agent has left the earlier stream.
-        Raises `ConnectionRejected` then, if too many wait, and before the agent would give up.
+        A new hello from the same caller for the same node replaces the queued one, whose stream the agent has
+        abandoned. `caller` is the principal that opened the stream, or an empty string without TLS.
+
+        Raises:
+            ConnectionRejected: If the hello is replaced, the queue is full, or the agent is about to time out.
         """
         key, rate = (caller, hello.node), self._behind if is_behind else self._in_sync
-        earlier = self._waiting.pop(key, None)
-        if earlier is not None and not earlier.expired():
-            earlier.reschedule(asyncio.get_running_loop().time())
+        previous_timeout = self._waiting.pop(key, None)
+        if previous_timeout is not None and not previous_timeout.expired():
+            previous_timeout.reschedule(asyncio.get_running_loop().time())
         wait_s = self._wait_s(hello)
         if wait_s <= 0 or len(self._waiting) >= MAX_WAITING:
             raise self._busy(hello.node, rate)
@@ -157,7 +165,7 @@ class Admission:
             async with timeout:
                 if rate is not None:
                     await rate.wait()
-                async with self.places.take(Stage.HELLO):
+                async with self.places.take(ReconnectStage.HELLO):
                     return
         except TimeoutError:
             raise self._busy(hello.node, rate) from None
@@ -166,22 +174,22 @@ class Admission:
                 del self._waiting[key]
 
     def _wait_s(self, hello: nodelink_pb2.AgentHello) -> float:
-        """Returns for how long a hello may still wait.
+        """Returns how many more seconds a hello frame may stay queued.
 
-        In a storm it has waited in gRPC before, which hands over the oldest calls first and does not tell their age. So
-        the agent's clock is used, unless it is clearly wrong. A small error delays the node only until the storm is
-        over.
+        During a reconnect storm, the frame has already spent time in gRPC's queue, which does not expose a request's
+        age. The age is therefore estimated from the agent's clock, unless that clock is clearly wrong. A small clock
+        skew delays the node at most until the storm is over.
         """
         timeout_s = hello.handshake_timeout.seconds or DEFAULT_HANDSHAKE_TIMEOUT_S
-        wait_s = min(max(WAIT_SHARE * timeout_s - HANDSHAKE_RESERVE_S, MIN_RETRY_S), MAX_WAIT_S)
+        wait_s = min(max(WAIT_FRACTION * timeout_s - HANDSHAKE_RESERVE_S, MIN_RETRY_S), MAX_WAIT_S)
         age_s = time.time() - hello.clock.seconds - hello.clock.nanos / 1e9
         is_storm = not self._calm.take(time.monotonic())
         return wait_s - age_s if is_storm and 0 < age_s < timeout_s else wait_s
 
     def _busy(self, node: str, rate: _RateLimit | None) -> ConnectionRejected:
-        """Returns a refusal. It spreads the nodes that are not linked over the time in which all can be admitted."""
-        absent = max(self._links.timing.nodes - len(self._links), len(self._waiting) + 1)
-        per_s = RETURNS_PER_S if rate is None else min(rate.per_s, RETURNS_PER_S)
-        retry_s = MIN_RETRY_S + random.random() * absent / per_s  # noqa: S311 it is no secret
-        message = f"many nodes are reconnecting; {node} may try again in {retry_s:.1f} s"
+        """Builds a BUSY rejection with a random retry delay, spread over the time needed to admit all offline nodes."""
+        offline_count = max(self._links.timing.nodes - len(self._links), len(self._waiting) + 1)
+        per_s = RECONNECTS_PER_S if rate is None else min(rate.per_s, RECONNECTS_PER_S)
+        retry_s = MIN_RETRY_S + random.random() * offline_count / per_s  # noqa: S311 it is no secret
+        message = f"too many nodes are reconnecting; node {node} can retry in {retry_s:.1f} s"
         return ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, retry_s)

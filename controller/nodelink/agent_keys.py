@@ -1,7 +1,8 @@
-"""The pinned key of each node's agent, stored as `agent_key` facts. The agent must prove that it holds this key.
+"""Pins each agent's public key in an `agent_key` record. The agent must prove possession of the private key.
 
-The first key offered is pinned. With TLS, it must be bound to the node's certificate. Without TLS, any key is accepted
-(trust on first use). The key stays pinned until an operator resets it, even if a certificate is bound to another key.
+The first key that an agent presents is pinned. With TLS, the key must be bound to the node certificate. Without TLS,
+any key is accepted (trust on first use). The key stays pinned until an operator resets it, even if a certificate is
+bound to another key.
 """
 
 from __future__ import annotations
@@ -30,49 +31,52 @@ from souverix.v1.trust_pb2 import InstalledTrust
 
 def pinned_key(facts: Facts, domain: str, node: str) -> bytes:
     """Returns the pinned key, or b"" if there is none."""
-    pinned = _pinned(facts, domain, node)
-    return pinned.public_key if pinned is not None else b""
+    pin = _read_pin(facts, domain, node)
+    return pin.public_key if pin is not None else b""
 
 
 def is_pinned_before(facts: Facts, domain: str, node: str, at_ms: int) -> bool:
-    """Returns whether the key was pinned, and last bound to a certificate, before a time."""
-    pinned = _pinned(facts, domain, node)
-    return pinned is not None and pinned.time.ToMilliseconds() < at_ms
+    """Returns whether the node's key was pinned, and last bound to a certificate, before `at_ms` (Unix time)."""
+    pin = _read_pin(facts, domain, node)
+    return pin is not None and pin.time.ToMilliseconds() < at_ms
 
 
 def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str, node: str) -> bool:
-    """Returns whether a certificate that is not revoked is bound to the pinned key."""
-    pinned = _pinned(facts, domain, node)
-    if pinned is None or not pinned.certificate:
+    """Returns whether the pinned key of `node` is bound to a certificate that `revocations` does not revoke."""
+    pin = _read_pin(facts, domain, node)
+    if pin is None or not pin.certificate:
         return False
     try:
-        identity = Identity.parse(pinned.certificate_identity)
-        fingerprint = bytes.fromhex(pinned.certificate)
+        identity = Identity.parse(pin.certificate_identity)
+        fingerprint = bytes.fromhex(pin.certificate)
     except (NameInvalid, ValueError):
         return False
     if state_of(facts).authority.record_of(identity.domain) is None:
-        # The site has moved, and the revocations of its former domain were copied along.
+        # The site has moved, and the revocations of its former domain were copied to the new domain.
         identity = replace(identity, domain=domain)
     # The certificate's serial number and its chain are not stored with the key.
-    start_s = pinned.certificate_lineage_start_time.seconds or pinned.time.seconds
-    presented = (fingerprint, *pinned.certificate_renewed_from)
-    if revocations.find((), identity.domain, identity.principal, start_s, presented) is not None:
+    start_s = pin.certificate_lineage_start_time.seconds or pin.time.seconds
+    fingerprints = (fingerprint, *pin.certificate_renewed_from)
+    if revocations.find((), identity.domain, identity.principal, start_s, fingerprints) is not None:
         return False
-    # If another certificate of the node was revoked later, it is not known which of the two the node uses now.
+    # If any other certificate of the node was revoked after the binding, the node might be using that certificate.
     revoked_ms = revocations.revoked_singly_ms(identity.domain, identity.principal)
-    return revoked_ms < pinned.time.ToMilliseconds()
+    return revoked_ms < pin.time.ToMilliseconds()
 
 
 def has_encryption_key(
     facts: Facts, domain: str, node: str, key: reconnect_pb2.EncryptionKey
 ) -> bool:
-    """Returns whether this key for secret values is recorded with the pinned key, confirmed by the same authorities.
+    """Returns whether `key` is already recorded as the node's secret encryption key, with the same CA chain.
 
-    A renewed certificate of the node is not recorded again, because it would be a new event for each node every day.
+    The leaf certificate is ignored, because recording every renewal would add one event per node per day.
     """
-    pinned = _pinned(facts, domain, node)
-    known = pinned.encryption_key if pinned is not None else reconnect_pb2.EncryptionKey()
-    return known.public_key == key.public_key and known.certificates[1:] == key.certificates[1:]
+    pin = _read_pin(facts, domain, node)
+    recorded_key = pin.encryption_key if pin is not None else reconnect_pb2.EncryptionKey()
+    return (
+        recorded_key.public_key == key.public_key
+        and recorded_key.certificates[1:] == key.certificates[1:]
+    )
 
 
 def draft_pin(
@@ -83,19 +87,25 @@ def draft_pin(
     encryption_key: reconnect_pb2.EncryptionKey,
     certificate_owner: ClientIdentity | None = None,
 ) -> bytes:
-    """Pins a key unless one is pinned, and notes the certificate that is bound to it and the key for secret values.
+    """Pins an agent key if the node has none, and returns the key that is pinned afterwards.
 
-    Returns the key that is then pinned.
+    If the same key is already pinned, its certificate binding and encryption key are updated. If a different key is
+    pinned, nothing is written.
 
-    The agent must have proved that it holds the key. If the key was pinned without a certificate, or a certificate of
-    the node was revoked since, this binds the key to the new certificate.
+    Args:
+        proposal: The proposal to write to.
+        domain: The node's domain.
+        node: The node ID.
+        public_key: The agent's key. The caller must have verified the proof of possession.
+        encryption_key: The node's secret encryption key, or an empty message.
+        certificate_owner: The identity in the certificate that the key is bound to, or None without TLS.
     """
-    pinned = pinned_key(proposal, domain, node)
-    is_noted = certificate_owner is None and has_encryption_key(
+    existing_key = pinned_key(proposal, domain, node)
+    is_up_to_date = certificate_owner is None and has_encryption_key(
         proposal, domain, node, encryption_key
     )
-    if pinned and (pinned != public_key or is_noted):
-        return pinned
+    if existing_key and (existing_key != public_key or is_up_to_date):
+        return existing_key
     controller = f"controller:{proposal.identity.controller}"
     key_id = compute_key_id(public_key)
     pin = reconnect_pb2.AgentKey(
@@ -116,7 +126,7 @@ def draft_pin(
         proposal,
         audit_pb2.AuditRecord(
             principal=controller,
-            action="node.key_vouched" if pinned else "node.key_pinned",
+            action="node.key_vouched" if existing_key else "node.key_pinned",
             resource=f"domains/{domain}/nodes/{node}",
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details=details,
@@ -127,19 +137,22 @@ def draft_pin(
     return public_key
 
 
-def _pinned(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | None:
-    found: reconnect_pb2.AgentKey | None = AGENT_KEY.read(facts, domain, f"nodes/{node}")
-    return found
+def _read_pin(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | None:
+    pin: reconnect_pb2.AgentKey | None = AGENT_KEY.read(facts, domain, f"nodes/{node}")
+    return pin
 
 
-def is_recorded(
+def is_trust_chain_recorded(
     facts: Facts,
     domain: str,
     node: str,
     certificate_owner: ClientIdentity,
     held: InstalledTrust | None,
 ) -> bool:
-    """Returns whether a certificate, roots and authorities are the last recorded ones of the node's agent."""
+    """Returns whether the node's trust chain record is up to date.
+
+    `certificate_owner` identifies the agent's current certificate, and `installed_trust` its root and intermediate CAs.
+    """
     chain = TRUST_CHAIN.read(facts, domain, f"nodes/{node}")
     return (
         chain is not None
@@ -158,16 +171,25 @@ def draft_trust_chain(
     certificates: Sequence[x509.Certificate],
     held: InstalledTrust | None = None,
 ) -> None:
-    """Records a validated certificate chain, leaf first, unless it is recorded. Each new certificate is a rotation."""
-    if is_recorded(proposal, domain, node, certificate_owner, held):
+    """Records a node's certificate chain if it has changed. A new leaf certificate is recorded as a rotation.
+
+    Args:
+        proposal: The proposal to write to.
+        domain: The node's domain.
+        node: The node ID.
+        certificate_owner: The identity in the leaf certificate.
+        certificates: The validated chain, leaf first.
+        installed_trust: The root and intermediate CAs that the agent reported, if any.
+    """
+    if is_trust_chain_recorded(proposal, domain, node, certificate_owner, held):
         return
-    before = TRUST_CHAIN.read(proposal, domain, f"nodes/{node}") or facts_pb2.TrustChain()
-    is_same = before.fingerprint == certificate_owner.fingerprint
+    previous = TRUST_CHAIN.read(proposal, domain, f"nodes/{node}") or facts_pb2.TrustChain()
+    is_same_leaf = previous.fingerprint == certificate_owner.fingerprint
     chain = facts_pb2.TrustChain(
-        certificates=[_message(each) for each in certificates],
-        validate_time=before.validate_time if is_same else timestamp(proposal.wall_ms),
+        certificates=[_certificate_to_message(certificate) for certificate in certificates],
+        validate_time=previous.validate_time if is_same_leaf else timestamp(proposal.wall_ms),
         fingerprint=certificate_owner.fingerprint,
-        rotated_from=before.rotated_from if is_same else before.fingerprint,
+        rotated_from=previous.rotated_from if is_same_leaf else previous.fingerprint,
         issuer_key=certificate_owner.issuer_key,
         held=held,
         issuer_domain=certificate_owner.domain,
@@ -179,7 +201,7 @@ def draft_trust_chain(
     proposal.write(domain, f"nodes/{node}", TRUST_CHAIN, chain, principal=principal)
 
 
-def _message(certificate: x509.Certificate) -> supply_chain_pb2.Certificate:
+def _certificate_to_message(certificate: x509.Certificate) -> supply_chain_pb2.Certificate:
     digest = certificate.signature_hash_algorithm
     message = supply_chain_pb2.Certificate(
         issuer=certificate.issuer.rfc4514_string(),
@@ -191,7 +213,10 @@ def _message(certificate: x509.Certificate) -> supply_chain_pb2.Certificate:
 
 
 def draft_key_release(context: WriteContext, domain: str, subject: str, reason: str) -> bool:
-    """Gives up the key of a node's agent, and resolves the incident about it. Returns False if none is bound."""
+    """Unpins a node's agent key and resolves its open reconnect incident. Returns False if no key is pinned.
+
+    `subject` has the form "nodes/ID". `reason` is stored in the record that replaces the key.
+    """
     proposal, node = context.proposal, subject.partition("/")[2]
     if not pinned_key(proposal, domain, node):
         return False
@@ -210,7 +235,7 @@ def draft_key_release(context: WriteContext, domain: str, subject: str, reason: 
 
 
 def draft_tpm_release(context: WriteContext, domain: str, subject: str, at_ms: int) -> None:
-    """Gives up the TPM of a node that has had one, and with it the certificates from before a time."""
+    """Releases the node's TPM binding, if any, and invalidates its certificates from before `at_ms` (Unix time)."""
     binding = TPM_BINDING.read(context.proposal, domain, subject)
     if binding is not None:
         context.write(domain, subject, TPM_BINDING, build_released_binding(binding, at_ms))
@@ -218,7 +243,7 @@ def draft_tpm_release(context: WriteContext, domain: str, subject: str, at_ms: i
 
 
 def _draft_attester_release(context: WriteContext, domain: str, subject: str) -> None:
-    """Removes the attester's key, which is replaced together with the agent's. The accepted measurements stay."""
+    """Removes the attestation key, which is replaced along with the agent key. Accepted measurements are retained."""
     attestation_baseline = ATTESTATION_BASELINE.read(context.proposal, domain, subject)
     if attestation_baseline is not None and attestation_baseline.public_key:
         baseline = attestation_pb2.AttestationBaseline()

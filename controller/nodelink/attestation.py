@@ -1,4 +1,4 @@
-"""Requests attestation statements from linked nodes: when they connect, at regular intervals, and on demand.
+"""Requests attestation statements from nodes when they connect, periodically, and on demand.
 
 The statements are evaluated in `controller/fleet/attestation`.
 """
@@ -27,8 +27,12 @@ from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.facts import home_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.nodelink.attestation_results import Refusals, draft_decision, draft_refusals
-from controller.nodelink.budgets import Budgets
+from controller.nodelink.attestation_results import (
+    RejectionAuditQueue,
+    draft_decision,
+    draft_rejections,
+)
+from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
@@ -53,17 +57,17 @@ from souverix.trust.agent_proofs import DIGEST_BYTES, Attester
 
 _log = logging.getLogger(__name__)
 
-#: Nodes challenged, or statements evaluated, before other tasks may run. This takes some ten milliseconds.
+#: Number of challenges or statements to process before yielding to other tasks. A batch takes tens of milliseconds.
 BATCH_SIZE = 16
 
-#: Share of an interval by which a challenge may come early. It spreads nodes that connected at the same time.
+#: A challenge is sent up to this fraction of the interval early, to spread out nodes that connected together.
 JITTER = 0.1
 
-#: Seconds between two searches for expired verifications. Reads do not depend on it: they check the time themselves.
-SWEEP_S = 5.0
+#: Interval between scans for expired attestations. Reads check expiry themselves and do not depend on the scan.
+SWEEP_INTERVAL_S = 5.0
 
 
-class _Answer(NamedTuple):
+class _ChallengeResponse(NamedTuple):
     """A statement and the challenge it answers. `source` is the address of the node's agent."""
 
     challenge: Challenge
@@ -73,10 +77,10 @@ class _Answer(NamedTuple):
 
 
 class AttestationScheduler:
-    """Requests and records the attestations of linked nodes while this replica is leader."""
+    """Requests and records the attestations of connected nodes while this replica is the leader."""
 
     def __init__(
-        self, replica: Replica, links: Links, verifier: Verifier, budgets: Budgets
+        self, replica: Replica, links: Links, verifier: Verifier, budgets: NodeBudgets
     ) -> None:
         self._budgets = budgets
         self._replica = replica
@@ -84,39 +88,39 @@ class AttestationScheduler:
         self._verifier = verifier
         self._challenges = Challenges()
         self._counters = LastCounters()
-        #: Kept until an artifact changes, or until the next sweep, because verdicts expire.
+        #: Cached until an artifact changes. Each sweep also clears the cache, because artifact verdicts expire.
         self._released: ReleasedPrograms | None = None
-        self._refusals = Refusals(time.monotonic())
-        #: At most one for each node, because each answer uses up its challenge.
-        self._answers: deque[_Answer] = deque()
-        #: When linked nodes are to be challenged next.
+        self._refusals = RejectionAuditQueue(time.monotonic())
+        #: Contains at most one answer per node, because an answer consumes its challenge.
+        self._answers: deque[_ChallengeResponse] = deque()
+        #: When each connected node is due for its next challenge.
         self._deadlines: DeadlineQueue[str] = DeadlineQueue()
         self._wake = asyncio.Event()
 
-    # Called by the links.
+    # Link callbacks.
 
     def link_opened(self, link: Link) -> None:
-        """Schedules a challenge now. Ignores a node that is still locked; this is called again when it is unlocked."""
+        """Schedules an immediate challenge. A locked session is skipped; this method is called again on unlock."""
         if link.session.is_unlocked:
             link.awaits_challenge = True
             self._put_due(link.node, time.monotonic())
 
     def link_closed(self, link: Link) -> None:
-        """Drops the challenges of a node that is no longer linked."""
+        """Drops the open and scheduled challenges of a node that has disconnected."""
         self._challenges.drop(link.node)
         self._deadlines.drop(link.node)
 
     def answered(
         self, link: Link, statement: nodelink_pb2.AttestationStatement, source: str
     ) -> None:
-        """Takes a node's statement. Refuses it without reading it if it answers no open challenge of its link."""
+        """Queues a statement for verification, or rejects it if it matches no open challenge on this link."""
         nonce, now_s = statement.nonce, time.monotonic()
         try:
             challenge = self._challenges.take(link.node, link.session.token, nonce, now_s)
-        except StatementRejected as refused:
-            self._refuse(link.node, link.domain, refused, source)
+        except StatementRejected as error:
+            self._refuse(link.node, link.domain, error, source)
             return
-        self._answers.append(_Answer(challenge, link.domain, statement, source))
+        self._answers.append(_ChallengeResponse(challenge, link.domain, statement, source))
         self._wake.set()
 
     # Main loop.
@@ -130,19 +134,19 @@ class AttestationScheduler:
         with self._replica.changes.listen(self._on_commit):
             for link in self._links:
                 self.link_opened(link)
-            next_sweep_s = time.monotonic() + SWEEP_S
+            next_sweep_s = time.monotonic() + SWEEP_INTERVAL_S
             while True:
                 self._wake.clear()
                 now_s = time.monotonic()
                 self._challenge_due(now_s)
-                inputs = self._unanswered(now_s) + self._take_answers()
+                submissions = self._unanswered(now_s) + self._take_answers()
                 if now_s >= next_sweep_s:
-                    next_sweep_s, self._released = now_s + SWEEP_S, None
-                    inputs += self._expired()
-                await self._write(journal, inputs)
-                if refusals := self._refusals.take():
-                    await commit(journal, lambda p, batch=refusals: draft_refusals(p, batch))  # type: ignore[misc]
-                # The wait below may return at once, and then it would not let other tasks run.
+                    next_sweep_s, self._released = now_s + SWEEP_INTERVAL_S, None
+                    submissions += self._expired()
+                await self._write(journal, submissions)
+                if rejections := self._refusals.take():
+                    await commit(journal, lambda p, batch=rejections: draft_rejections(p, batch))  # type: ignore[misc]
+                # Yield explicitly, because the wait below may return without suspending.
                 await asyncio.sleep(0)
                 await self._wait(next_sweep_s)
 
@@ -162,7 +166,7 @@ class AttestationScheduler:
             return
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        """Schedules challenges after a commit that changes what is expected of nodes, or demands a statement of one."""
+        """Schedules challenges after a commit that changes the attestation requirements or requests an attestation."""
         for key in applied.of(ATTESTATION_TRIGGER):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None:
@@ -181,7 +185,7 @@ class AttestationScheduler:
                     self.link_opened(link)
 
     def _changes_programs(self, applied: AppliedCommit) -> bool:
-        """Returns whether a commit may change which kernels and boot loaders are of verified releases."""
+        """Returns whether a commit may change which kernels and boot loaders belong to verified releases."""
         aspects: tuple[Aspect, ...] = (ARTIFACT, ARTIFACT_VERDICT, EXISTENCE)
         specs = (
             ARTIFACT.read(self._replica.state, key.domain, key.subject)
@@ -211,9 +215,9 @@ class AttestationScheduler:
 
     def _challenge(self, link: Link, now_s: float) -> None:
         state, link.awaits_challenge = self._replica.state, False
-        demand_ms = pending_trigger_ms(state, link.domain, f"nodes/{link.node}")
+        trigger_ms = pending_trigger_ms(state, link.domain, f"nodes/{link.node}")
         if (
-            demand_ms is None
+            trigger_ms is None
             and not resolve_attestation_policy(state, link.domain).has_expectations
         ):
             return
@@ -221,7 +225,7 @@ class AttestationScheduler:
         controller = self._replica.config.controller.id
         attester = Attester(controller, link.node, link.source, link.run)
         token, boot = link.session.token, read_known_boot(state, link.domain, link.node)
-        self._challenges.make(Challenge(nonce, attester, token, now_s, demand_ms, known_boot=boot))
+        self._challenges.make(Challenge(nonce, attester, token, now_s, trigger_ms, known_boot=boot))
         frame = nodelink_pb2.AttestationChallenge(
             nonce=nonce, boot_digest=boot.digest if boot else b""
         )
@@ -234,24 +238,24 @@ class AttestationScheduler:
             and self._links.get(node) is not None
             and node not in self._deadlines
         ):
-            # Random, so that nodes are spread. It is not a secret.
-            early = 1 - JITTER * random.random()  # noqa: S311
-            self._put_due(node, time.monotonic() + expected.interval_ms / 1000 * early)
+            # Jitter does not need cryptographic randomness.
+            jitter_factor = 1 - JITTER * random.random()  # noqa: S311
+            self._put_due(node, time.monotonic() + expected.interval_ms / 1000 * jitter_factor)
 
     # Evidence.
 
     def _unanswered(self, now_s: float) -> list[Submission]:
-        """Returns the nodes that did not answer in time."""
-        inputs = []
+        """Returns a SILENT submission for each connected node whose challenge timed out, and reschedules the node."""
+        submissions = []
         for node in self._challenges.unanswered(now_s, self._is_delayed):
             link = self._links.get(node)
             if link is not None:
                 self._challenge_again(node, link.domain)
-                inputs.append(Submission(node, link.domain, AttestationEvidence.SILENT))
-        return inputs
+                submissions.append(Submission(node, link.domain, AttestationEvidence.SILENT))
+        return submissions
 
     def _is_delayed(self, challenge: Challenge) -> bool:
-        """Returns whether the link explains a missing answer: it is far, or large frames are still under way."""
+        """Returns whether the answer may still be in transit, given the link's latency and ongoing transfers."""
         link, now_s = self._links.get(challenge.attester.node), time.monotonic()
         if link is None:
             return False
@@ -259,81 +263,90 @@ class AttestationScheduler:
         return now_s - since_s < link.flow.path.silence_limit_s(CHALLENGE_TTL_S)
 
     def _take_answers(self) -> list[Submission]:
-        """Reads some of the waiting statements. Refuses those that are invalid."""
-        inputs, state = [], self._replica.state
+        """Verifies a batch of queued statements and returns the valid ones. Invalid statements are rejected."""
+        submissions, state = [], self._replica.state
         for _ in range(min(BATCH_SIZE, len(self._answers))):
             challenge, domain, statement, source = self._answers.popleft()
             node = challenge.attester.node
             self._challenge_again(node, domain)
             try:
-                inputs.append(
+                submissions.append(
                     verify_challenge_response(
                         state, domain, challenge, statement, self._verifier, self._counters
                     )
                 )
-            except StatementRejected as refused:
-                self._refuse(node, domain, refused, source)
-        return inputs
+            except StatementRejected as error:
+                self._refuse(node, domain, error, source)
+        return submissions
 
     def _expired(self) -> list[Submission]:
-        """Returns nodes whose verification has expired, according to the columns of the read model."""
+        """Returns a batch of AGED submissions for nodes whose attestation has expired, according to the read model."""
         if not self._replica.steady_clock.has_recovered():
             return []
         columns, state = self._replica.nodes.columns, self._replica.state
         own_domains = delivered_domains(state.authority, self._replica.config.controller.id)
-        # Nodes of other controllers are excluded first, because there may be many. Their expiry is recorded by their
-        # own controller only.
+        # Filter by domain first, because most nodes may belong to other controllers, which record their own expiries.
         rows = np.flatnonzero(
             columns.in_domains(set(own_domains))
             & (columns.column("integrity") == Integrity.VERIFIED)
             & (columns.column("attested_until_ms") <= self._replica.steady_clock.now_ms())
         )
-        inputs = []
+        submissions = []
         for row in rows.tolist():
             node = columns.ids.id_of(row)
             home = home_of(state, f"nodes/{node}")
             if home is not None and home.domain in own_domains:
-                inputs.append(Submission(node, home.domain, AttestationEvidence.AGED))
-            if len(inputs) >= BATCH_SIZE:
+                submissions.append(Submission(node, home.domain, AttestationEvidence.AGED))
+            if len(submissions) >= BATCH_SIZE:
                 break
-        return inputs
+        return submissions
 
-    async def _write(self, journal: Journal, inputs: list[Submission]) -> None:
-        """Writes the results that change something. Most statements only confirm what is known."""
+    async def _write(self, journal: Journal, submissions: list[Submission]) -> None:
+        """Evaluates submissions and commits any changes. Most statements only confirm the recorded result."""
         state, now_ms = self._replica.state, self._replica.steady_clock.now_ms()
         controller = self._replica.config.controller.id
-        released = self._released = self._released or ReleasedPrograms(
+        released_programs = self._released = self._released or ReleasedPrograms(
             AdmissionPolicy(state, now_ms)
         )
         decisions = [
-            (each, decide_attestation(state, each, now_ms, controller, released)) for each in inputs
+            (
+                submission,
+                decide_attestation(state, submission, now_ms, controller, released_programs),
+            )
+            for submission in submissions
         ]
-        changed = [each for each, decision in decisions if decision is not None]
-        for each, decision in decisions:
+        changed = [submission for submission, decision in decisions if decision is not None]
+        for submission, decision in decisions:
             if decision is not None and decision.attestation is not None:
-                # Each link brings a statement. A node in debt gets no new link.
-                self._budgets.charge_upload(each.domain, each.node, decision.attestation.ByteSize())
+                # Every new link produces a statement. Charging for it throttles a node that keeps reconnecting.
+                self._budgets.charge_upload(
+                    submission.domain, submission.node, decision.attestation.ByteSize()
+                )
         failed = [
-            each for each, decision in decisions if decision is not None and decision.has_failed
+            submission
+            for submission, decision in decisions
+            if decision is not None and decision.has_failed
         ]
         if failed:
-            # Somebody may have installed by hand what is desired.
+            # The desired version may have been installed manually. Record it as planned before deciding again.
             desired = DesiredStates(state)
             planned = [PlannedApply(e.domain, e.node, desired.of(e.domain, e.node)) for e in failed]
             await record_planned_updates(journal, state, desired, planned)
 
         def draft(proposal: Proposal) -> None:
-            for each in changed:
-                decision = decide_attestation(proposal, each, now_ms, controller, released)
+            for submission in changed:
+                decision = decide_attestation(
+                    proposal, submission, now_ms, controller, released_programs
+                )
                 if decision is not None:
-                    draft_decision(proposal, each, decision)
+                    draft_decision(proposal, submission, decision)
 
         if changed:
             await commit(journal, draft)
 
-    def _refuse(self, node: str, domain: str, refused: StatementRejected, source: str) -> None:
-        if self._refusals.note(node, domain, refused, source, time.monotonic()):
+    def _refuse(self, node: str, domain: str, error: StatementRejected, source: str) -> None:
+        if self._refusals.note(node, domain, error, source, time.monotonic()):
             _log.warning(
-                "attestation statement rejected", extra={"node": node, "cause": refused.message}
+                "attestation statement rejected", extra={"node": node, "cause": error.message}
             )
             self._wake.set()

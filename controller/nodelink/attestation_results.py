@@ -1,4 +1,4 @@
-"""Writes the results of attestations, and audits them. The audit of refused statements is rate-limited."""
+"""Records and audits attestation results. Audit entries for rejected statements are rate-limited."""
 
 from __future__ import annotations
 
@@ -27,65 +27,75 @@ from souverix.v1 import attestation_pb2, audit_pb2
 
 ACTION = "node.attest"
 
-#: Rate (per second) and burst of audited refusals. Each entry is sent to every level above, so agents must not be able
-#: to cause many.
-REFUSALS_PER_S = 1.0
-REFUSALS_BURST = 20
+#: Rate and burst at which rejections are audited. Audit entries replicate to all upstream controllers, so agents must
+#: not be able to flood the log with them.
+REJECTIONS_PER_S = 1.0
+REJECTIONS_BURST = 20
 
-#: Seconds between two audit entries for the same refusal of one node.
-REPEATED_AFTER_S = 600.0
+#: Minimum interval between audit entries for the same node and rejection reason.
+DEDUP_WINDOW_S = 600.0
 
-#: Refusals remembered to detect repeats, and refusals that may wait to be audited.
-MAX_REMEMBERED = 4096
+#: Capacity of the deduplication cache and of the queue of pending audit entries.
+MAX_DEDUP_ENTRIES = 4096
 MAX_WAITING = 64
 
 
 #: An audit entry, and the domain of its node.
-Entry = tuple[str, audit_pb2.AuditRecord]
+DomainAuditRecord = tuple[str, audit_pb2.AuditRecord]
 
 
-class Refusals:
-    """The refusals of one replica that wait to be audited. Times are monotonic seconds."""
+class RejectionAuditQueue:
+    """A queue of audit entries for rejected attestation statements. Times are monotonic seconds."""
 
     def __init__(self, now_s: float) -> None:
-        self._rate = TokenBucket(REFUSALS_PER_S, REFUSALS_BURST, now_s)
+        self._rate = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, now_s)
         self._audited: OrderedDict[tuple[str, str], float] = OrderedDict()
-        self._waiting: list[Entry] = []
+        self._waiting: list[DomainAuditRecord] = []
 
     def note(
-        self, node: str, domain: str, refused: StatementRejected, source: str, now_s: float
+        self, node: str, domain: str, error: StatementRejected, source: str, now_s: float
     ) -> bool:
-        """Adds a refusal, unless it is a repeat or there are too many. Returns whether it was added."""
-        key = (node, refused.reason)
-        earlier_s = self._audited.get(key)
-        if earlier_s is not None and now_s - earlier_s < REPEATED_AFTER_S:
+        """Queues an audit entry unless it is a duplicate or rate-limited. Returns whether the entry was queued.
+
+        Args:
+            node: The node whose statement was rejected.
+            domain: The node's domain.
+            error: Why the statement was rejected.
+            source: The agent's network address.
+            now_s: The current monotonic time.
+        """
+        key = (node, error.reason)
+        last_audit_s = self._audited.get(key)
+        if last_audit_s is not None and now_s - last_audit_s < DEDUP_WINDOW_S:
             return False
         if len(self._waiting) >= MAX_WAITING or not self._rate.take(now_s):
             return False
         self._audited[key] = now_s
         self._audited.move_to_end(key)
-        while len(self._audited) > MAX_REMEMBERED:
+        while len(self._audited) > MAX_DEDUP_ENTRIES:
             self._audited.popitem(last=False)
         denied = audit_pb2.AUDIT_OUTCOME_DENIED
-        record = _record(node, domain, denied, refused.reason, refused.message, source)
+        record = _build_audit_record(node, domain, denied, error.reason, error.message, source)
         self._waiting.append((domain, record))
         return True
 
-    def take(self) -> list[Entry]:
-        """Removes and returns the waiting refusals."""
+    def take(self) -> list[DomainAuditRecord]:
+        """Removes and returns all queued entries."""
         waiting, self._waiting = self._waiting, []
         return waiting
 
 
-def draft_refusals(proposal: Proposal, refusals: list[Entry]) -> None:
-    """Writes audit entries for refused statements."""
-    for domain, record in refusals:
+def draft_rejections(proposal: Proposal, rejections: list[DomainAuditRecord]) -> None:
+    """Writes audit entries for rejected statements."""
+    for domain, record in rejections:
         write_audit(proposal, record, domain=domain)
 
 
-def draft_decision(proposal: Proposal, given: Submission, decision: AttestationDecision) -> None:
-    """Writes the decision about one node. Also quarantines the node if its domain's policy demands that."""
-    domain, subject = given.domain, given.subject
+def draft_decision(
+    proposal: Proposal, submission: Submission, decision: AttestationDecision
+) -> None:
+    """Writes a node's attestation result, and quarantines the node if its domain's policy requires it."""
+    domain, subject = submission.domain, submission.subject
     principal = f"controller:{proposal.identity.controller}"
 
     def write(aspect: Aspect, body: Any) -> None:
@@ -93,38 +103,40 @@ def draft_decision(proposal: Proposal, given: Submission, decision: AttestationD
 
     if decision.new_baseline is not None:
         write(ATTESTATION_BASELINE, baseline_message(decision.new_baseline, proposal.wall_ms))
-    entry = decision.attestation
-    if entry is None:
+    attestation = decision.attestation
+    if attestation is None:
         return
-    write(ATTESTATION, entry)
+    write(ATTESTATION, attestation)
     lifecycle = LIFECYCLE.read(proposal, domain, subject)
     request = build_quarantine_request(
-        entry, lifecycle, decision.expected, is_fresh=decision.is_fresh, principal=principal
+        attestation, lifecycle, decision.expected, is_fresh=decision.is_fresh, principal=principal
     )
     if request is not None:
         write(LIFECYCLE, transit(lifecycle, request, proposal.wall_ms))
-    state = recorded_integrity(entry)
+    state = recorded_integrity(attestation)
     failed = state is Integrity.FAILED
-    recovered = entry.previous_state == int(Integrity.FAILED)
-    if request is None and not (not entry.renewal and (failed or recovered or decision.updated)):
-        # Other successful attestations are not audited. Their events are enough.
+    recovered = attestation.previous_state == int(Integrity.FAILED)
+    if request is None and not (
+        not attestation.renewal and (failed or recovered or decision.updated)
+    ):
+        # Routine results need no audit entry in addition to the attestation event.
         return
     outcome = audit_pb2.AUDIT_OUTCOME_DENIED if failed else audit_pb2.AUDIT_OUTCOME_ALLOWED
-    detail = f"{state.name}: {format_findings(entry) or entry.reason}"
+    detail = f"{state.name}: {format_findings(attestation) or attestation.reason}"
     if decision.updated and decision.new_baseline is not None:
-        newest = max(
-            decision.new_baseline.updates, key=lambda each: each.accept_time.ToMilliseconds()
+        latest_update = max(
+            decision.new_baseline.updates, key=lambda update: update.accept_time.ToMilliseconds()
         )
-        detail = f"{state.name}: {_format_update(newest, decision.updated)}"
+        detail = f"{state.name}: {_format_update(latest_update, decision.updated)}"
     detail += "; the node is quarantined" if request is not None else ""
-    record = _record(given.node, domain, outcome, entry.reason, detail)
+    record = _build_audit_record(submission.node, domain, outcome, attestation.reason, detail)
     write_audit(proposal, record, domain=domain)
 
 
 def baseline_message(
     baseline: Baseline, now_ms: int, reason: str = ""
 ) -> attestation_pb2.AttestationBaseline:
-    """Returns the message for a baseline."""
+    """Converts an attestation baseline to its protobuf message."""
     message = attestation_pb2.AttestationBaseline(
         public_key=baseline.public_key, reason=reason, time=timestamp(now_ms)
     )
@@ -142,14 +154,14 @@ def baseline_message(
 
 
 def _format_update(update: Update, registers: Sequence[str]) -> str:
-    """Describes an accepted update, such as "the update of sip to version 2.0 has changed files, as stated by …"."""
-    what = f"the {'removal' if update.is_removal else 'update'} of {update.component}"
-    what += f" to version {update.version}" if update.version else ""
-    stated = f", as stated by {update.artifact}" if update.artifact else ""
-    return f"{what} has changed {', '.join(registers)}{stated}"
+    """Describes an accepted update, such as "the update of sip to version 2.0 changed files, as declared by …"."""
+    description = f"the {'removal' if update.is_removal else 'update'} of {update.component}"
+    description += f" to version {update.version}" if update.version else ""
+    attribution = f", as declared by {update.artifact}" if update.artifact else ""
+    return f"{description} changed {', '.join(registers)}{attribution}"
 
 
-def _record(
+def _build_audit_record(
     node: str,
     domain: str,
     outcome: audit_pb2.AuditOutcome,

@@ -1,8 +1,14 @@
-"""How many bytes each node may add to the logs (docs/concepts/reports.md, decision 92).
+"""Limits how many bytes each node may add to the event log (docs/concepts/reports.md).
 
-An account is one time: until when the node's steady rate has paid for what it sent. A node may be ahead of the present
-by its burst. If it is behind, it has credit, and this lapses whenever nothing waits at the node. So the credit of an
-absence pays for the backlog of that absence, and a new link changes nothing.
+Each account is a single timestamp, `paid_until_ms`, as in the generic cell rate algorithm (GCRA). Sending data advances
+the timestamp by size / rate. Invariant: a node may only send while the timestamp is at most one burst ahead of the
+current time.
+
+A timestamp in the past represents credit, which is forfeited whenever the node's backlog is empty. Credit earned during
+an outage therefore covers the backlog from that outage, and reconnecting does not reset the budget.
+
+For example, at 1 KiB/s with a 1 MiB burst, a node that was offline for an hour may replay 3,600 KiB plus the burst.
+After that, it is limited to 1 KiB/s.
 """
 
 from __future__ import annotations
@@ -19,25 +25,25 @@ from federation.events.identifiers import Aspect, Key
 #: The aspects that reports write.
 REPORTED_ASPECTS: tuple[Aspect, ...] = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 
-#: Most credit for reports: the largest backlog of an agent, 4,096 reports of the largest size.
+#: Maximum report credit. Covers an agent's largest backlog: 4,096 reports of the maximum size.
 MAX_REPORT_CREDIT_BYTES = 1024**3
 
-#: Most credit for uploads: an agent keeps 64 MiB of blobs, and each chunk costs some more.
+#: Maximum upload credit. Covers an agent's 64 MiB of blobs plus the per-chunk overhead.
 MAX_UPLOAD_CREDIT_BYTES = 80 * 1024**2
 
-#: More than one report or chunk can overdraw an account. A larger debt comes from a clock that was ahead.
+#: A single report or chunk cannot overdraw an account by this much. A larger debt was caused by clock skew.
 MAX_OVERDRAFT_BYTES = 1024**2
 
-#: What a report costs beside its bytes: the event's other fields, and its entries in indexes.
+#: Fixed overhead charged per report, for the event's other fields and its index entries.
 REPORT_COST_BYTES = 512
 
-#: What a chunk or a handshake costs beside its bytes: a block of the disk, or the events about certificates and keys.
+#: Fixed overhead charged per chunk or handshake, for a disk block or the certificate and key events.
 UPLOAD_COST_BYTES = 4096
 
 
 @dataclass(slots=True)
-class Account:
-    """One budget of one node at the time `now_ms`. Times are milliseconds since the epoch."""
+class BudgetAccount:
+    """A snapshot of a node's budget at `now_ms`. Times are milliseconds since the epoch."""
 
     bytes_per_ms: float
     burst_bytes: float
@@ -46,20 +52,20 @@ class Account:
 
     @property
     def wait_s(self) -> float:
-        """Seconds until the node may send more. 0: it may now."""
+        """Seconds until the node may send more data, or 0 if it may send now."""
         ahead_ms = self.paid_until_ms - self.now_ms - self.burst_bytes / self.bytes_per_ms
         return max(0.0, ahead_ms / 1000)
 
     def charge(self, size_bytes: int) -> None:
-        """Takes bytes from the budget. It may be overdrawn by them."""
+        """Deducts bytes from the budget, even if that overdraws it."""
         self.paid_until_ms += size_bytes / self.bytes_per_ms
 
 
-class Budgets:
-    """The two accounts of each node.
+class NodeBudgets:
+    """Manages each node's report account and upload account.
 
-    That for reports is in their events, so it outlasts a change of leader and a move. That for uploads is in memory,
-    because they are paid before any event exists: blobs, handshakes and attestation statements.
+    The report account is stored in the report events, so it survives failovers and node moves. The upload account
+    (blobs, handshakes and attestation statements) is kept in memory, because it is charged before any event exists.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -67,47 +73,54 @@ class Budgets:
         self._replica = replica
         self._bytes_per_ms = agents.budget_kib_per_s * 1024 / 1000
         self._burst_bytes = agents.budget_burst_mib * 1024**2
-        #: One entry for each node that has proved its identity here.
+        #: One entry per authenticated node.
         self._uploads_paid_ms: dict[str, float] = {}
 
-    def for_reports(self, facts: Facts, domain: str, node: str, now_ms: int) -> Account:
-        """Returns the account for a node's reports. Each written report must record its new `paid_until_ms`."""
+    def for_reports(self, facts: Facts, domain: str, node: str, now_ms: int) -> BudgetAccount:
+        """Returns a node's report account as of `now_ms` (Unix time).
+
+        The caller must store the updated `paid_until_ms` with every report that it writes.
+        """
         paid_ms = self._recorded_ms(facts, domain, node, now_ms)
         return self._account(node, paid_ms, MAX_REPORT_CREDIT_BYTES, now_ms)
 
     def upload_wait_s(self, domain: str, node: str) -> float:
-        """Returns the seconds until a node may upload more. 0: it may now."""
+        """Returns the seconds until a node may upload more data, or 0 if it may upload now."""
         return self._for_uploads(domain, node).wait_s
 
     def charge_upload(self, domain: str, node: str, size_bytes: int) -> None:
-        """Takes an upload from a node's budget."""
+        """Charges an upload to a node's budget."""
         account = self._for_uploads(domain, node)
         account.charge(size_bytes + UPLOAD_COST_BYTES)
         self._uploads_paid_ms[node] = account.paid_until_ms
 
-    def _for_uploads(self, domain: str, node: str) -> Account:
+    def _for_uploads(self, domain: str, node: str) -> BudgetAccount:
         now_ms, paid_ms = wall_clock_ms(), self._uploads_paid_ms.get(node)
         if paid_ms is None or paid_ms > self._latest_ms(now_ms):
             paid_ms = min(now_ms, self._recorded_ms(self._replica.state, domain, node, now_ms))
         return self._account(node, paid_ms, MAX_UPLOAD_CREDIT_BYTES, now_ms)
 
-    def _account(self, node: str, paid_ms: float, max_credit_bytes: int, now_ms: int) -> Account:
+    def _account(
+        self, node: str, paid_ms: float, max_credit_bytes: int, now_ms: int
+    ) -> BudgetAccount:
         paid_ms = max(paid_ms, now_ms - max_credit_bytes / self._bytes_per_ms)
         now_s = time.monotonic()
-        measured = self._replica.connectivity.measured(node, now_s)
-        if measured is not None and measured.in_sync_s is not None:
-            paid_ms = max(paid_ms, now_ms - (now_s - measured.in_sync_s) * 1000)
-        return Account(self._bytes_per_ms, self._burst_bytes, now_ms, paid_ms)
+        measurements = self._replica.connectivity.measured(node, now_s)
+        if measurements is not None and measurements.in_sync_s is not None:
+            paid_ms = max(paid_ms, now_ms - (now_s - measurements.in_sync_s) * 1000)
+        return BudgetAccount(self._bytes_per_ms, self._burst_bytes, now_ms, paid_ms)
 
     def _recorded_ms(self, facts: Facts, domain: str, node: str, now_ms: int) -> float:
-        """Returns until when a node's reports are paid. Without any, its credit begins with its creation."""
+        """Returns the node's recorded `paid_until_ms`, or its creation time if it has never reported."""
         times: list[int] = []
         for aspect in (*REPORTED_ASPECTS, EXISTENCE):
             key = Key(domain, f"nodes/{node}", aspect)
             write = facts.winner(key)
             if write is not None and (aspect != EXISTENCE or not times):
                 times.append(write.event().report_paid_until_ms or effective_ms(facts, key, write))
-        return max((at for at in times if at <= self._latest_ms(now_ms)), default=now_ms)
+        return max(
+            (time_ms for time_ms in times if time_ms <= self._latest_ms(now_ms)), default=now_ms
+        )
 
     def _latest_ms(self, now_ms: int) -> float:
         return now_ms + (self._burst_bytes + MAX_OVERDRAFT_BYTES) / self._bytes_per_ms

@@ -1,6 +1,6 @@
-"""Delivers commands to nodes during one leadership. Each delivery is recorded before the command is sent.
+"""Delivers commands to nodes while this replica is the leader. Each delivery is recorded before the command is sent.
 
-The decisions about deliveries are made by `Deliverer` in `controller/fleet/commands/deliverer.py`.
+This module performs the I/O. The decisions are made by `Deliverer` in `controller/fleet/commands/deliverer.py`.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
     Deliverer,
     Effect,
-    Record,
+    RecordDelivery,
     SendCancel,
     SendCommand,
 )
-from controller.fleet.commands.delivery import Delivery, Semantics, Target
+from controller.fleet.commands.delivery import Delivery, DeliveryTarget, Semantics
 from controller.fleet.commands.inputs import (
     Answered,
     CancelSeen,
     CommandSeen,
-    Input,
+    DelivererInput,
     LinkClosed,
     LinkOpened,
-    Recorded,
+    RecordedDelivery,
 )
 from controller.fleet.commands.messages import (
     CommandForNodes,
     answer_from_result,
     command_from_fact,
+    command_subject,
     delivery_from_message,
     delivery_key,
     delivery_to_message,
-    subject_of_command,
 )
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, inherited_freezes
@@ -73,11 +73,11 @@ _log = logging.getLogger(__name__)
 #: Inputs handled in one round. Their records share a few commits, and other tasks can run between rounds.
 MAX_INPUTS_PER_ROUND = 256
 
-#: Inputs that may wait while the log is slow. Above this, the dispatcher starts again from the facts. Nodes repeat the
-#: answers that were dropped when the command is sent again, or over their next links.
+#: Maximum number of queued inputs. On overflow, the dispatcher rebuilds its state from the replicated records. Nodes
+#: repeat dropped answers when the command is resent or when they reconnect.
 MAX_INBOX = 50_000
 
-#: Facts read between pauses when the dispatcher starts again from the facts.
+#: Number of records to read during a rebuild before yielding to other tasks.
 FACTS_PER_SLICE = 500
 
 
@@ -90,41 +90,41 @@ class Dispatcher:
         self._secrets = SecretDelivery(replica.keys.store, replica.state, replica.config.controller)
         self._traces = CommandTraces(replica.telemetry, replica.state, replica.config.controller.id)
         self._clock = replica.steady_clock
-        self._inbox: deque[Input] = deque()
+        self._inbox: deque[DelivererInput] = deque()
         self._changed_commands: deque[tuple[str, str]] = deque()
         self._wake = asyncio.Event()
         self._start_over = False
         self._has_dropped_inputs = False
         self._knows_past = True
         self._domains: frozenset[str] = frozenset()
-        #: None while a new deliverer is made.
+        #: None while the deliverer is being rebuilt.
         self._deliverer: Deliverer | None = None
-        #: The effects of the present round. Its commands are sent when its records are committed.
+        #: The effects of the current round. Commands are only sent after the round's records are committed.
         self._effects: list[Effect] = []
-        #: Made again for each round, because it caches facts.
+        #: Recreated in every round, because it caches replicated state.
         self._desired = DesiredStates(replica.state)
 
-    # Called by the links.
+    # Link callbacks.
 
     def link_opened(self, link: Link) -> None:
-        """Notes that a node is reachable or was unlocked. Ignores a node that is still locked."""
+        """Marks a node as reachable after it connects or is unlocked. Locked sessions are ignored."""
         if self._may_be_sent(link):
-            self._put(_opened(link))
+            self._put(_build_link_opened(link))
 
     def link_closed(self, link: Link) -> None:
-        """Notes that a node is no longer reachable."""
+        """Marks a node as unreachable."""
         self._put(LinkClosed(link.node))
 
     def answered(self, link: Link, result: nodelink_pb2.CommandResult) -> None:
-        """Takes a node's answer to a command."""
+        """Queues a node's command result for processing."""
         answer = answer_from_result(result)
         if answer is not None:
-            target = Target(link.domain, result.command_id, link.node)
+            target = DeliveryTarget(link.domain, result.command_id, link.node)
             self._traces.answered(target, result)
             self._put(Answered(target, answer, None))
 
     def has_work_for(self, link: Link) -> bool:
-        """Tells whether a command or cancel that may be sent now could still be waiting for a link."""
+        """Returns whether a command or cancellation may be about to be sent over the link."""
         if not self._may_be_sent(link):
             return False
         if self._deliverer is None or self._changed_commands:
@@ -140,10 +140,10 @@ class Dispatcher:
 
     async def run(self, journal: Journal) -> None:
         """Delivers commands until cancelled."""
-        with contextlib.ExitStack() as listening:
-            listening.enter_context(self._replica.changes.listen(self._on_commit))
+        with contextlib.ExitStack() as listeners:
+            listeners.enter_context(self._replica.changes.listen(self._on_commit))
             if self._replica.telemetry.is_on:
-                listening.enter_context(self._replica.changes.listen(self._traces.note))
+                listeners.enter_context(self._replica.changes.listen(self._traces.note))
             deliverer = await self._new_deliverer(journal, {})
             while True:
                 if self._start_over or self._knows_past != self._clock.has_recovered():
@@ -161,9 +161,9 @@ class Dispatcher:
                 await self._wait_until(deliverer.next_due_ms())
 
     async def _new_deliverer(
-        self, journal: Journal, link_ids: Mapping[Target, bytes | None]
+        self, journal: Journal, link_ids: Mapping[DeliveryTarget, bytes | None]
     ) -> Deliverer:
-        """Returns a new deliverer, built from the current facts and links. `link_ids` are those of the last one."""
+        """Builds a deliverer from the replicated state and open links. `link_ids` comes from the previous deliverer."""
         state = self._replica.state
         self._start_over, self._deliverer = False, None
         self._knows_past = self._clock.has_recovered()
@@ -175,7 +175,7 @@ class Dispatcher:
         self._domains = delivered_domains(state.authority, journal.identity.controller)
         deliverer = Deliverer(
             journal.fencing_token,
-            _rewound_ms(journal, state),
+            _rollback_cutoff_ms(journal, state),
             random.random,
             self._accepts_action,
             self._is_returning,
@@ -184,22 +184,22 @@ class Dispatcher:
             admits=lambda command: self._desired.admits(command.domain, command.action),
         )
         effects: list[Effect] = []
-        commands = [(w.stamp, key) for key, w in _commands_of(state, self._domains)]
+        commands = [(write.stamp, key) for key, write in _iter_commands(state, self._domains)]
         for number, (_, key) in enumerate(sorted(commands), 1):
-            seen = self._seen(key.domain, key.subject.partition("/")[2], journal, link_ids)
-            if seen is not None:
-                effects += deliverer.step(seen, self._clock.now_ms())
+            command_seen = self._seen(key.domain, key.subject.partition("/")[2], journal, link_ids)
+            if command_seen is not None:
+                effects += deliverer.step(command_seen, self._clock.now_ms())
             if number % FACTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         for link in filter(self._may_be_sent, self._links):
-            effects += deliverer.step(_opened(link), self._clock.now_ms())
+            effects += deliverer.step(_build_link_opened(link), self._clock.now_ms())
         _log.info("command dispatch started", extra={"open": deliverer.open_count()})
         await self._apply(journal, effects)
         deliverer.committed()
         return deliverer
 
     def _on_commit(self, applied: Applied) -> None:
-        """Queues the commands and cancels of a commit. A change of authority can make the dispatcher start again."""
+        """Queues a commit's commands and cancellations, and requests a rebuild if the served domains have changed."""
         if applied.authority_changed:
             controller = self._replica.config.controller.id
             domains = delivered_domains(self._replica.state.authority, controller)
@@ -211,15 +211,15 @@ class Dispatcher:
                 self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
                 self._wake.set()
 
-    def _put(self, item: Input) -> None:
+    def _put(self, item: DelivererInput) -> None:
         if len(self._inbox) >= MAX_INBOX:
             self._start_over = self._has_dropped_inputs = True
         else:
             self._inbox.append(item)
         self._wake.set()
 
-    def _next_inputs(self, journal: Journal, deliverer: Deliverer) -> Iterator[Input]:
-        """Yields the inputs of one round: first those of the links, then new commands and cancels."""
+    def _next_inputs(self, journal: Journal, deliverer: Deliverer) -> Iterator[DelivererInput]:
+        """Yields the inputs for one round: link events first, then new commands and cancellations."""
         for _ in range(min(len(self._inbox), MAX_INPUTS_PER_ROUND)):
             item = self._inbox.popleft()
             if isinstance(item, Answered) and not deliverer.is_open(item.target):
@@ -228,10 +228,10 @@ class Dispatcher:
             yield item
         for _ in range(min(len(self._changed_commands), MAX_INPUTS_PER_ROUND)):
             domain, command_id = self._changed_commands.popleft()
-            seen = self._seen(domain, command_id, journal, {})
-            if seen is not None:
-                yield seen
-                if seen.cancel_requested:
+            command_seen = self._seen(domain, command_id, journal, {})
+            if command_seen is not None:
+                yield command_seen
+                if command_seen.cancel_requested:
                     yield CancelSeen(domain, command_id)
 
     async def _wait_until(self, due_ms: int | None) -> None:
@@ -248,11 +248,11 @@ class Dispatcher:
         except TimeoutError:
             return
 
-    # Facts.
+    # State lookups.
 
     def _accepts_action(self, domain: str, node: str, action: str) -> bool:
-        recorded = LIFECYCLE.read(self._replica.state, domain, f"nodes/{node}")
-        return takes_command(recorded, action)
+        lifecycle = LIFECYCLE.read(self._replica.state, domain, f"nodes/{node}")
+        return takes_command(lifecycle, action)
 
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
         domain, now_ms = command.domain, self._clock.now_ms()
@@ -262,8 +262,9 @@ class Dispatcher:
         return not check_levels(levels, now_ms).reasons
 
     def _may_be_sent(self, link: Link) -> bool:
-        """Returns whether a link may carry commands. It may not before the node's backlog is applied, nor after
-        its agent was allowed to leave.
+        """Returns whether commands may be sent over a link.
+
+        The node's backlog must have been applied, and its agent must not have been given permission to disconnect.
         """
         if link.granted_leave is not None:
             return False
@@ -280,29 +281,29 @@ class Dispatcher:
         domain: str,
         command_id: str,
         journal: Journal,
-        link_ids: Mapping[Target, bytes | None],
+        link_ids: Mapping[DeliveryTarget, bytes | None],
     ) -> CommandSeen | None:
         state = self._replica.state
-        subject = subject_of_command(command_id)
+        subject = command_subject(command_id)
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
         command = command_from_fact(domain, write.body(), hlc_to_ms(write.stamp))
-        recorded: dict[str, Recorded] = {}
+        recorded: dict[str, RecordedDelivery] = {}
         for node in command.nodes:
-            record = self._recorded(Target(domain, command_id, node))
+            record = self._recorded(DeliveryTarget(domain, command_id, node))
             if record is not None:
-                delivery, by = record
-                by_incarnation = by.origin == journal.identity.origin
+                delivery, delivery_write = record
+                by_incarnation = delivery_write.origin == journal.identity.origin
                 by_leadership = by_incarnation and delivery.fencing_token == journal.fencing_token
-                recorded[node] = Recorded(
+                recorded[node] = RecordedDelivery(
                     delivery, by_leadership, by_incarnation, link_ids.get(delivery.target)
                 )
         cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
         return CommandSeen(command, recorded, cancel is not None)
 
-    def _recorded(self, target: Target) -> tuple[Delivery, Write] | None:
-        """Returns the recorded delivery to a target of a command and the write that recorded it, or None."""
+    def _recorded(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
+        """Returns a target's delivery and the write that recorded it, or None if there is no record."""
         write = self._replica.state.winner(delivery_key(target))
         delivery = delivery_from_message(target.domain, write.body()) if write else None
         return (delivery, write) if delivery is not None and write is not None else None
@@ -310,15 +311,17 @@ class Dispatcher:
     # Effects.
 
     async def _apply(self, journal: Journal, effects: list[Effect]) -> None:
-        """Commits the records first, then sends: what is sent depends on the records."""
+        """Performs the effects. Delivery records are committed before any frame is sent."""
         principal = f"controller:{journal.identity.controller}"
         records = [
             (effect.delivery.target, delivery_to_message(effect.delivery))
             for effect in effects
-            if isinstance(effect, Record)
+            if isinstance(effect, RecordDelivery)
         ]
 
-        def draft(proposal: Proposal, group: list[tuple[Target, command_pb2.Delivery]]) -> None:
+        def draft(
+            proposal: Proposal, group: list[tuple[DeliveryTarget, command_pb2.Delivery]]
+        ) -> None:
             for target, message in group:
                 proposal.write(*delivery_key(target), message, principal=principal)
 
@@ -326,13 +329,15 @@ class Dispatcher:
             await commit(journal, partial(draft, group=group))
         desired = DesiredStates(self._replica.state)
         sends = [
-            (each, _frame_for(each, desired))
-            for each in effects
-            if not isinstance(each, Record) and self._link_for(each) is not None
+            (effect, _build_frame(effect, desired))
+            for effect in effects
+            if not isinstance(effect, RecordDelivery) and self._link_for(effect) is not None
         ]
         updates = [
-            PlannedApply(each.target.domain, each.target.node, frame.command.action.apply_config)
-            for each, frame in sends
+            PlannedApply(
+                effect.target.domain, effect.target.node, frame.command.action.apply_config
+            )
+            for effect, frame in sends
             if frame.command.action.HasField("apply_config")
         ]
         if updates:
@@ -341,12 +346,12 @@ class Dispatcher:
             self._send(effect, frame)
 
     def _link_for(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
-        """Returns the link for an effect, or None if it has ended since the effect was decided."""
+        """Returns the link on which to perform an effect, or None if that link has closed in the meantime."""
         link = self._links.get(effect.target.node)
         if link is None or not link.is_open or link.domain != effect.target.domain:
             return None
-        is_other = isinstance(effect, SendCommand) and effect.link_id != link.session.token
-        return None if is_other else link
+        is_replaced = isinstance(effect, SendCommand) and effect.link_id != link.session.token
+        return None if is_replaced else link
 
     def _send(
         self,
@@ -357,20 +362,20 @@ class Dispatcher:
         if link is None:
             return
         if isinstance(effect, SendCommand):
-            _fill(frame.command, effect, self._clock.now_ms())
-            apply = frame.command.action.apply_config
-            add_labels(self._replica.state, link.domain, f"nodes/{link.node}", apply)
-            self._secrets.add_to(apply, link)
+            _fill_command_frame(frame.command, effect, self._clock.now_ms())
+            config = frame.command.action.apply_config
+            add_labels(self._replica.state, link.domain, f"nodes/{link.node}", config)
+            self._secrets.add_to(config, link)
             frame.command.traceparent = self._traces.sent(
                 effect.target, effect.command.traceparent, effect.attempt
             )
         link.send(frame)
 
 
-def _frame_for(
+def _build_frame(
     effect: SendCommand | SendCancel | AcknowledgeAnswer, desired: DesiredStates
 ) -> nodelink_pb2.ConnectResponse:
-    """Returns an effect's frame. A command's frame has only the resolved action until it is sent."""
+    """Builds the frame for an effect. For a command, only the action is set; the rest is filled in at send time."""
     frame, target = nodelink_pb2.ConnectResponse(), effect.target
     match effect:
         case SendCommand():
@@ -383,13 +388,16 @@ def _frame_for(
     return frame
 
 
-def _opened(link: Link) -> LinkOpened:
-    """Returns the input for a link. It names the held commands only once: their answers may be dropped later."""
-    held, link.held_commands = link.held_commands, frozenset()
-    return LinkOpened(link.node, link.domain, link.session.token, held)
+def _build_link_opened(link: Link) -> LinkOpened:
+    """Builds the `LinkOpened` input for a link, and clears `link.held_commands`.
+
+    The held commands are only reported once, so that they are resent if an inbox overflow drops their answers.
+    """
+    held_commands, link.held_commands = link.held_commands, frozenset()
+    return LinkOpened(link.node, link.domain, link.session.token, held_commands)
 
 
-def _fill(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) -> None:
+def _fill_command_frame(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) -> None:
     command = effect.command
     frame.command_id, frame.attempt = command.command_id, effect.attempt
     frame.semantics = (
@@ -401,7 +409,7 @@ def _fill(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) ->
     set_time(frame.send_time, now_ms)
 
 
-def _commands_of(state: FederationState, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:
+def _iter_commands(state: FederationState, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:
     for domain in domains:
         for subject in list(state.subjects_of(domain, "commands")):
             key = Key(domain, subject, COMMAND)
@@ -410,18 +418,18 @@ def _commands_of(state: FederationState, domains: frozenset[str]) -> Iterator[tu
                 yield key, write
 
 
-def _rewound_ms(journal: Journal, state: FederationState) -> int | None:
-    """Returns the time (ms) before which a dispatch may have been recorded in a part of the log that is lost, or None.
+def _rollback_cutoff_ms(journal: Journal, state: FederationState) -> int | None:
+    """Returns the time before which dispatch records may have been lost, or None if the log was never rolled back.
 
-    A log that was restored from a backup continues under a new incarnation. Commands older than its first commit, plus
-    the tolerated clock error, may have been sent before. None means that the log was never set back.
+    An event log that was restored from a backup continues under a new incarnation. Any command issued before that
+    incarnation's first commit, plus the tolerated clock skew, may already have been sent.
     """
     if journal.identity.incarnation == 1:
         return None
-    began = [
-        began_ms
+    start_times_ms = [
+        start_ms
         for stream, record in state.streams.items()
         if stream.origin == journal.identity.origin
-        and (began_ms := record.index.time_ms_of(1)) is not None
+        and (start_ms := record.index.time_ms_of(1)) is not None
     ]
-    return min(began, default=wall_clock_ms()) + MAX_AHEAD_MS
+    return min(start_times_ms, default=wall_clock_ms()) + MAX_AHEAD_MS

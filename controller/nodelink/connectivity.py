@@ -18,9 +18,9 @@ from itertools import islice
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.commands.targets import delivered_domains
-from controller.fleet.connectivity.due import connect_s
+from controller.fleet.connectivity.due import estimate_connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
-from controller.fleet.connectivity.table import ABSENT_MODES, Change, Disconnect
+from controller.fleet.connectivity.table import ABSENT_MODES, Disconnect, ModeChange
 from controller.fleet.facts import exists, home_of, timestamp
 from controller.fleet.node_flags import HAS_LINK, may_be
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
@@ -41,34 +41,33 @@ from souverix.v1 import connectivity_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Time that nodes get to come back after a change of leader, in lease times: one to leave the old stream, two for the
-#: retry delay.
+#: Grace period for reconnecting after a failover, in lease TTLs: one to abandon the old stream, two for the backoff.
 RECONNECT_LEASES = 3
 
-#: Least time that nodes get to come back, however short the lease is.
+#: Minimum grace period for reconnecting, regardless of the lease TTL.
 MIN_RECONNECT_S = 10.0
 
-#: Nodes read in one slice after a change of leader. A slice takes some ten milliseconds.
+#: Number of nodes to load after a failover before yielding to other tasks. A slice takes tens of milliseconds.
 NODES_PER_SLICE = 1_000
 
 _MODES: frozenset[int] = frozenset(Mode)
 
-#: Commits of transitions that may be made at once. So the return of one or two nodes is recorded step by step.
+#: Burst limit for transition commits. High enough to record every step when only one or two nodes reconnect.
 COMMITS_BURST = 10
 
-#: Commits of transitions per second in the long run. In a storm, all nodes that changed share one commit, and a node
-#: that went through several modes is recorded only in the last one.
+#: Sustained rate of transition commits. During a reconnect storm, changes are batched and only each node's latest mode
+#: is recorded.
 COMMITS_PER_S = 5.0
 
-#: Pause between two sweeps. It is finer than any threshold needs, and costs little CPU time even with a million nodes.
+#: Interval between sweeps. Precise enough for all thresholds, and cheap even with a million nodes.
 SWEEP_INTERVAL_S = 1.0
 
-#: Pause between two parts of a sweep. It lets calls run, so that a call is delayed by one part at most.
+#: Pause between the batches of a sweep, so that an RPC is delayed by at most one batch.
 SWEEP_PAUSE_S = 0.01
 
 
 class ConnectivityRecorder:
-    """Records the transitions of nodes while this replica is leader."""
+    """Records node connectivity transitions while this replica is the leader."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
@@ -80,7 +79,7 @@ class ConnectivityRecorder:
         self._logged_interval_s = links.timing.interval_s
 
     def link_opened(self, link: Link) -> None:
-        """Notes that a node has connected: it got the welcome, and has answered."""
+        """Records that a node has connected. Called when the first frame after the welcome arrives."""
         if link.node not in self._table:
             self._load_node(link.node, link.domain, 0.0)
         now_s = time.monotonic()
@@ -92,45 +91,57 @@ class ConnectivityRecorder:
             link.handshake_rtt_s,
             link.connect_interval_s,
         )
-        # The record of a visit, at its end, has its path.
+        # For a scheduled connection, the path is recorded when the connection closes.
         self._enqueue(change if change or link.connect_interval_s else self._new_path(link, now_s))
 
     def staged(self, link: Link, reports: int) -> None:
-        """Notes that `reports` reports of a node's backlog have arrived."""
+        """Records how many reports of a node's backlog have arrived so far."""
         self._enqueue(self._table.arrived(link.node, reports, time.monotonic()))
 
     def reconciled(self, link: Link) -> None:
-        """Notes that a node's whole backlog is applied."""
+        """Records that a node's entire backlog has been applied."""
         self._enqueue(self._table.reconciled(link.node, time.monotonic(), link.handshake_rtt_s))
 
     def link_closed(self, link: Link) -> None:
-        """Notes that a node has disconnected, unless its link ended for a reason on the controller's side."""
-        ended = link.end_reason
-        if ended is None or not ended.is_transition:
+        """Records that a node has disconnected, unless the cause was on the controller's side."""
+        close_reason = link.end_reason
+        if close_reason is None or not close_reason.is_transition:
             return
-        gone, return_s = Disconnect(ended.reason, ended.evidence), link.return_s()
+        disconnect, return_s = (
+            Disconnect(close_reason.reason, close_reason.evidence),
+            link.return_s(),
+        )
         if link.has_completed_visit():
-            gone = Disconnect(VISIT_COMPLETE, "")
-        path = (_relay_of(link), link.run) if link.connect_interval_s else None
-        self.unlinked(link.node, gone, return_s, path)
+            disconnect = Disconnect(VISIT_COMPLETE, "")
+        path = (_relay_id(link), link.run) if link.connect_interval_s else None
+        self.unlinked(link.node, disconnect, return_s, path)
 
     def unlinked(
         self,
         node: str,
-        gone: Disconnect,
+        disconnect: Disconnect,
         return_s: float | None = None,
         path: tuple[str, str] | None = None,
     ) -> None:
-        """Notes that a node has no link. Links that it never answered do not shorten its absence."""
+        """Records a disconnect. Links on which the node never responded are ignored, so they do not reset its timeout.
+
+        Args:
+            node: The node ID.
+            disconnect: Why the link closed.
+            return_s: The monotonic time at which the next scheduled connection is due, if known.
+            path: For a scheduled connection, the relay ID and agent run ID of the closed link.
+        """
         now_s = time.monotonic()
-        measured = self._table.measured(node, now_s)
-        if measured is not None and measured.linked:
-            stopped = gone.reason == "agent_stopped"
-            change = self._table.unlinked(node, gone, now_s, stopped=stopped, return_s=return_s)
+        measurements = self._table.measured(node, now_s)
+        if measurements is not None and measurements.linked:
+            stopped = disconnect.reason == "agent_stopped"
+            change = self._table.unlinked(
+                node, disconnect, now_s, stopped=stopped, return_s=return_s
+            )
             self._enqueue(change, path)
 
     async def run(self, journal: Journal) -> None:
-        """Records transitions until cancelled. Nodes that were linked to an earlier leader get time to come back."""
+        """Records transitions until cancelled. Nodes of the previous leader get a grace period to reconnect."""
         self._queue.clear()
         self._table.clear()
         try:
@@ -154,51 +165,51 @@ class ConnectivityRecorder:
             now_s = time.monotonic()
             while now_s < end_s and (due := self._queue.take_due(now_s, MAX_SUBMISSION_FACTS)):
                 await commit(journal, lambda p, due=due: self._write(p, due))  # type: ignore[misc]
-                # This waits for a rate limit, not for an event.
+                # Sleep until the token bucket refills; there is no event to wait for.
                 while not self._commits.take(now_s := time.monotonic()):  # noqa: ASYNC110
                     await asyncio.sleep(self._commits.wait_s(now_s))
             if now_s >= end_s:
                 return
             if len(self._queue) >= STORM_NODES:
-                # Each search for due changes visits all that wait, so do not search again for each new one.
+                # Finding due changes scans the whole queue, so poll instead of waking up for every new change.
                 await asyncio.sleep(1 / COMMITS_PER_S)
                 continue
-            turn_s = self._queue.wait_s(now_s)
-            wait_s = end_s - now_s if turn_s is None else min(turn_s, end_s - now_s)
+            next_due_s = self._queue.wait_s(now_s)
+            wait_s = end_s - now_s if next_due_s is None else min(next_due_s, end_s - now_s)
             try:
                 async with asyncio.timeout(wait_s):
                     await self._wake.wait()
             except TimeoutError:
                 continue
 
-    def _enqueue(self, change: Change | None, path: tuple[str, str] | None = None) -> None:
+    def _enqueue(self, change: ModeChange | None, path: tuple[str, str] | None = None) -> None:
         if change is None:
             return
         self._queue.note(change, path)
         self._wake.set()
 
-    def _new_path(self, link: Link, now_s: float) -> Change | None:
-        """Returns a change if only the relay or the agent's run differs from the record, otherwise None."""
+    def _new_path(self, link: Link, now_s: float) -> ModeChange | None:
+        """Returns a same-mode change if the node has switched relays or its agent has restarted, otherwise None."""
         recorded = LINK_STATE.read(self._replica.state, link.domain, f"nodes/{link.node}")
-        measured = self._table.measured(link.node, now_s)
-        path = _relay_of(link)
-        if recorded is None or measured is None:
+        measurements = self._table.measured(link.node, now_s)
+        relay = _relay_id(link)
+        if recorded is None or measurements is None:
             return None
-        if recorded.relay != path:
+        if recorded.relay != relay:
             reason = "path_changed"
-            detail = f"comes through relay {path}" if path else "comes by itself"
+            detail = f"connected through relay {relay}" if relay else "connected directly"
         elif recorded.run != link.run:
-            reason, detail = "agent_restarted", "its agent runs anew"
+            reason, detail = "agent_restarted", "the agent restarted"
         else:
             return None
-        mode = measured.mode
-        return Change(
-            link.node, mode, mode, reason, detail, now_s, now_s, None, None, measured.backlog
+        mode = measurements.mode
+        return ModeChange(
+            link.node, mode, mode, reason, detail, now_s, now_s, None, None, measurements.backlog
         )
 
-    def _follow(self, nodes: int) -> None:
-        """Sets the timing of heartbeats and the thresholds for a number of nodes."""
-        self._links.expect(nodes)
+    def _follow(self, node_count: int) -> None:
+        """Scales the heartbeat timing and connectivity thresholds to the node count."""
+        self._links.expect(node_count)
         timing = self._links.timing
         self._table.follow(timing)
         if not 1 / RETIME_FACTOR < timing.interval_s / self._logged_interval_s < RETIME_FACTOR:
@@ -207,18 +218,19 @@ class ConnectivityRecorder:
             _log.info("heartbeat interval changed", extra=fields)
 
     async def _read_recorded(self, journal: Journal) -> None:
-        """Loads the recorded modes of all nodes. They are counted first: their number sets their time to come back.
+        """Loads the recorded modes of all nodes.
 
-        Nodes that have connected meanwhile are skipped, because their state is newer than the record.
+        A first pass counts the nodes, because the reconnect grace period depends on their number. Nodes that connect in
+        the meantime are skipped, because their state is newer than the record.
         """
-        expected: set[str] = set()
-        async with contextlib.aclosing(self._records(journal, expected)) as records:
+        expected_nodes: set[str] = set()
+        async with contextlib.aclosing(self._records(journal, expected_nodes)) as records:
             async for subject, _, recorded in records:
                 if int(recorded.mode) not in ABSENT_MODES:
-                    expected.add(subject.partition("/")[2])
-                if len(expected) >= self._links.max_links:
+                    expected_nodes.add(subject.partition("/")[2])
+                if len(expected_nodes) >= self._links.max_links:
                     break
-        self._follow(len(expected))
+        self._follow(len(expected_nodes))
         timing = self._links.timing
         grace_s = max(MIN_RECONNECT_S, RECONNECT_LEASES * timing.lease_ttl_s, timing.failover_s)
         async for subject, domain, recorded in self._records(journal, self._table):
@@ -227,14 +239,14 @@ class ConnectivityRecorder:
     async def _records(
         self, journal: Journal, known: Container[str]
     ) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
-        """Yields subject, domain and link state of nodes: first from the store, then those not `known` from memory."""
+        """Yields (subject, domain, link state) for nodes in the store, then for in-memory nodes not in `known`."""
         state = self._replica.state
         domains = delivered_domains(state.authority, journal.identity.controller)
         async for page in self._replica.store.links():
-            for at in range(0, len(page), NODES_PER_SLICE):
-                for domain, subject, raw in page[at : at + NODES_PER_SLICE]:
-                    cold = state.table.mark(domain, subject) is not None
-                    if raw is not None and cold and domain in domains:
+            for offset in range(0, len(page), NODES_PER_SLICE):
+                for domain, subject, raw in page[offset : offset + NODES_PER_SLICE]:
+                    is_cold = state.table.mark(domain, subject) is not None
+                    if raw is not None and is_cold and domain in domains:
                         stored = event_pb2.Event.FromString(raw).link_state
                         remove_invalid(stored)
                         yield subject, domain, stored
@@ -268,8 +280,10 @@ class ConnectivityRecorder:
         if node in self._table or recorded is None or recorded.mode not in _MODES:
             return
         now_s = time.monotonic()
-        grace_s += int(connect_s(recorded.quality.rtt.ToMilliseconds() / 1000))
-        seen = recorded.last_seen_time if recorded.HasField("last_seen_time") else recorded.since
+        grace_s += int(estimate_connect_s(recorded.quality.rtt.ToMilliseconds() / 1000))
+        last_seen = (
+            recorded.last_seen_time if recorded.HasField("last_seen_time") else recorded.since
+        )
         interval_s, expected_s = None, -math.inf
         if recorded.HasField("sync_interval"):
             interval_s = recorded.sync_interval.ToMilliseconds() / 1000
@@ -280,10 +294,10 @@ class ConnectivityRecorder:
             node,
             domain,
             Mode(recorded.mode),
-            now_s - _age_s(seen),
+            now_s - _age_s(last_seen),
             interval_s,
             now_s + grace_s,
-            _not_reconnected(grace_s),
+            _failover_disconnect(grace_s),
             expected_s,
         )
 
@@ -302,49 +316,49 @@ class ConnectivityRecorder:
                 continue
             key = Key(home.domain, subject, LINK_STATE)
             recorded = key.read(proposal) or connectivity_pb2.LinkState()
-            before = (recorded.relay, recorded.run)
+            recorded_path = (recorded.relay, recorded.run)
             link = self._links.get(change.node)
-            relay, run = (_relay_of(link), link.run) if link is not None else path or before
+            relay, run = (_relay_id(link), link.run) if link is not None else path or recorded_path
             is_same_mode = recorded.mode == int(change.mode)
-            is_visit = is_same_mode and change.mode is Mode.EDGE_CACHED
-            if is_same_mode and not is_visit and (relay, run) == before:
+            is_scheduled = is_same_mode and change.mode is Mode.EDGE_CACHED
+            if is_same_mode and not is_scheduled and (relay, run) == recorded_path:
                 continue
-            message = _message(change, 0 if is_visit else coalesced)
-            if is_visit:
+            message = _build_link_state(change, 0 if is_scheduled else coalesced)
+            if is_scheduled:
                 message.since.CopyFrom(recorded.since)
             message.previous_mode, message.relay, message.run = recorded.mode, relay, run
             proposal.write(*key, message, principal=f"controller:{proposal.identity.controller}")
 
 
 @cache
-def _not_reconnected(grace_s: float) -> Disconnect:
-    """Returns why a recorded node has no link. All nodes share the object: a million would take 140 MiB."""
-    detail = f"no link within {grace_s:g} s of the change of leader"
+def _failover_disconnect(grace_s: float) -> Disconnect:
+    """Returns the disconnect reason for nodes that miss the grace period. Caching saves 140 MiB per million nodes."""
+    detail = f"the node did not reconnect within {grace_s:g} s of the leader change"
     return Disconnect("not_back_after_change_of_leader", detail)
 
 
-def _relay_of(link: Link) -> str:
-    """Returns the relay that a node comes through, or "". A relay does not come through itself."""
+def _relay_id(link: Link) -> str:
+    """Returns the ID of the node's relay, or an empty string for a direct link or a relay's own agent."""
     return link.relay if link.relay != link.node else ""
 
 
-def _message(change: Change, coalesced: int) -> connectivity_pb2.LinkState:
+def _build_link_state(change: ModeChange, coalesced: int) -> connectivity_pb2.LinkState:
     now_s, now_ms = time.monotonic(), wall_clock_ms()
 
-    def date(at_s: float) -> Timestamp:
-        """Converts a monotonic time of this process."""
+    def to_timestamp(at_s: float) -> Timestamp:
+        """Converts a monotonic time to a wall-clock timestamp."""
         return timestamp(now_ms - max(0, int((now_s - at_s) * 1000)))
 
     evidence = change.evidence
     if coalesced:
-        evidence += f"; {coalesced} changes before it were too quick to be recorded"
+        evidence += f"; {coalesced} earlier changes were not recorded because of rate limiting"
     message = connectivity_pb2.LinkState(
         mode=connectivity_pb2.ConnectivityMode.Name(change.mode),
         reason=change.reason,
         evidence=evidence,
-        since=date(change.at_s),
+        since=to_timestamp(change.at_s),
         backlog_messages=change.backlog,
-        last_seen_time=date(change.last_seen_s) if change.last_seen_s is not None else None,
+        last_seen_time=to_timestamp(change.last_seen_s) if change.last_seen_s is not None else None,
     )
     if change.rtt_s is not None:
         message.quality.rtt.FromTimedelta(timedelta(seconds=change.rtt_s))

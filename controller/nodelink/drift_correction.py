@@ -1,6 +1,6 @@
-"""Sends nodes their assigned state without a command, for drift correction and for staged policies.
+"""Pushes desired state to nodes without a command, for drift correction and staged policies.
 
-A node gets its state when its link is unlocked, and whenever the state changes.
+A node receives its desired state when its session is unlocked and whenever that state changes.
 `controller/fleet/assignment/desired_state.py` builds the content. Key successions are sent along with it.
 """
 
@@ -45,20 +45,20 @@ from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.trust.secret_messages import desired_state_digest
 
-#: Longest time, in seconds, until a node with a maintenance window is looked at again: the clock can be set meanwhile.
+#: Maximum interval between checks of a node with a maintenance window, in case the system clock is adjusted.
 MAX_WAIT_S = 600.0
 
-#: Aspects of a node that affect what it is sent.
+#: Aspects that affect the desired state of a single node.
 _NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT)
 
-#: Aspects that affect the nodes of a domain and of all domains below it.
+#: Aspects that affect all nodes in a domain and its subdomains.
 _DOMAIN_ASPECTS = (
     *REVISION_ASPECTS, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION, AUTHORITY, RELEASE_CLAIM,
     WRAPPED_SECRET_KEY,
 )  # fmt: skip
 
-#: Resources that have an effect until they are deleted.
-_DELETABLE = ("policies/", "artifacts/")
+#: Subject prefixes of the resources whose deletion affects desired state.
+_DELETABLE_PREFIXES = ("policies/", "artifacts/")
 
 
 class DriftCorrector:
@@ -71,13 +71,14 @@ class DriftCorrector:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._nodes: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._desired = DesiredStates(replica.state)
-        #: Domains in which something changed for all nodes below, until the links are searched for these.
+        #: Domains with subtree-wide changes whose nodes have not been enqueued yet.
         self._changed: set[str] = set()
-        #: The content of the desired states that wait only for a window, by node. Its reader removes unlinked nodes.
+        #: By node, the content of desired states that are only waiting for a maintenance window. The consumer removes
+        #: disconnected nodes.
         self.withheld: dict[str, bytes] = {}
 
     def link_opened(self, link: Link) -> None:
-        """Notes that a node is linked or was unlocked. Ignores a node that is still locked or isolated."""
+        """Enqueues a node that has connected or been unlocked. Locked and quarantined sessions are ignored."""
         if link.session.state is SessionState.LIVE:
             link.awaits_desired_state = True
             self._nodes.add(link.node)
@@ -86,7 +87,8 @@ class DriftCorrector:
         """Sends desired states until cancelled."""
         self._nodes.clear()
         self.withheld.clear()
-        # A controller whose log was set back would send what was desired then. The links do not tell when this is over.
+        # After an event log rollback, the desired state is stale until recovery completes. No event signals that, so
+        # poll.
         while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         with self._replica.changes.listen(self._on_commit):
@@ -97,33 +99,33 @@ class DriftCorrector:
                 to_send = []
                 for node in self._nodes.due():
                     with self._nodes.attempt(node):
-                        node_link, after_s = self._links.get(node), None
+                        node_link, requeue_s = self._links.get(node), None
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
                             self._send_successions(node_link)
                             now_ms = self._replica.steady_clock.now_ms()
                             target = self._desired.maintained_state(node_link.domain, node, now_ms)
-                            apply = target.apply
+                            config = target.apply
                             state = self._replica.state
-                            add_labels(state, node_link.domain, f"nodes/{node}", apply)
-                            self._secrets.add_to(apply, node_link)
-                            to_send.append((node_link, apply))
+                            add_labels(state, node_link.domain, f"nodes/{node}", config)
+                            self._secrets.add_to(config, node_link)
+                            to_send.append((node_link, config))
                             node_link.awaits_report = target.awaits_report
                             self.withheld.pop(node, None)
                             if target.upcoming:
                                 self.withheld[node] = target.upcoming
                             if target.until_ms is not None:
-                                after_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
-                        self._nodes.done(node, after_s)
+                                requeue_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
+                        self._nodes.done(node, requeue_s)
                 planned = [
                     PlannedApply(link.domain, link.node, desired) for link, desired in to_send
                 ]
                 await record_planned_updates(journal, self._replica.state, self._desired, planned)
                 for link, desired in to_send:
-                    _send(link, desired)
+                    _send_desired_state(link, desired)
                 await self._nodes.wait()
 
     def _send_successions(self, link: Link) -> None:
-        """Sends a node the successions of pins, unless it holds the same already. They come before any release."""
+        """Sends the key successions unless the node already has them. They must be sent before any release."""
         if link.pin_successions is not None:
             successions, digest = successions_along(self._replica.state, link.domain)
             if digest != link.pin_successions:
@@ -140,24 +142,26 @@ class DriftCorrector:
             if link is not None and link.awaits_report:
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
-        changed = {key.domain for key in applied.of(*_DOMAIN_ASPECTS)}
-        changed |= {k.domain for k in applied.of(EXISTENCE) if k.subject.startswith(_DELETABLE)}
-        if changed:
+        changed_domains = {key.domain for key in applied.of(*_DOMAIN_ASPECTS)}
+        changed_domains |= {
+            k.domain for k in applied.of(EXISTENCE) if k.subject.startswith(_DELETABLE_PREFIXES)
+        }
+        if changed_domains:
             self._desired = DesiredStates(self._replica.state)
-            self._changed |= changed
+            self._changed |= changed_domains
             self._nodes.scan(self._affected)
 
     def _affected(self) -> Iterator[str | None]:
-        """Yields the linked nodes in the changed domains and below them."""
-        tree, tops = self._replica.state.authority, self._changed
+        """Yields the connected nodes in the changed subtrees, and None for every other link that is scanned."""
+        tree, changed_domains = self._replica.state.authority, self._changed
         self._changed = set()
-        domains = {domain for top in tops for domain in tree.subtree_of(top)}
+        domains = {domain for root in changed_domains for domain in tree.subtree_of(root)}
         for link in self._links:
             yield link.node if link.domain in domains else None
 
 
-def _send(link: Link, desired: action_pb2.ResolvedConfig) -> None:
-    """Sends a node its desired state, unless it holds the same already."""
+def _send_desired_state(link: Link, desired: action_pb2.ResolvedConfig) -> None:
+    """Sends a node its desired state, unless the node already has it."""
     link.awaits_desired_state = False
     digest = desired_state_digest(desired)
     if digest != link.desired_state:

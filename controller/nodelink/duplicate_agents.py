@@ -1,8 +1,8 @@
-"""Detects that a node's certificate is used at two controllers at once.
+"""Detects a node certificate that is in use at two controllers at the same time.
 
-An agent may call this controller by mistake, or while its own controller does not answer. But there are two agents if
-the node's own controller has another run of the agent linked without a break, from before the first call here until a
-call much later. Times are monotonic seconds.
+A single connection attempt proves nothing: the agent may be misconfigured, or unable to reach its own controller. A
+duplicate is only reported if two attempts are far apart in time, and a different agent run stayed connected to the
+node's own controller throughout. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -11,56 +11,70 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from controller.fleet.connectivity.due import MAX_CONNECT_S
-from controller.fleet.connectivity.timing import MAX_NOTICE_S
+from controller.fleet.connectivity.timing import MAX_DETECTION_S
 from controller.fleet.facts import Facts
 from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from souverix.transport.path import MAX_SILENCE_S
 from souverix.v1 import connectivity_pb2
 
-#: Least time between these two calls. By then, a controller that lost the node has noticed it, and the news has
-#: arrived here.
-APART_S = MAX_NOTICE_S + 45.0
+#: Minimum time between the two attempts. Long enough for the node's controller to detect a lost link, and for that
+#: event to replicate to this controller.
+MIN_SIGHTING_GAP_S = MAX_DETECTION_S + 45.0
 
-#: Number of remembered nodes. If more call the wrong controller at once, the fleet is misconfigured, which shows
-#: elsewhere.
-MAX_REMEMBERED = 10_000
+#: Maximum number of tracked nodes. If more connect to the wrong controller, the fleet is misconfigured.
+MAX_TRACKED_NODES = 10_000
 
-_LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
+_CONNECTED_MODES = (
+    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
+    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
+)
 
 
 class _Sighting(NamedTuple):
     at_s: float
     run: str
-    #: Stamp of the fact that says that the node's own controller has another run linked.
+    #: HLC timestamp of the link record that shows a different agent run at the node's own controller.
     stamp: int
 
 
 class DuplicateAgents:
-    """The calls received here from nodes that belong to other controllers."""
+    """Tracks connection attempts from nodes that belong to other controllers."""
 
     def __init__(self) -> None:
         self._seen: OrderedDict[str, _Sighting] = OrderedDict()
 
     def is_duplicate(self, facts: Facts, domain: str, node: str, run: str, now_s: float) -> bool:
-        """Notes a call by a run of a node's agent. Returns whether another run is linked to the node's own controller.
+        """Records a connection attempt, and returns whether it proves that the node has a second agent.
 
-        That controller must be reachable. Otherwise, the known state of its link may be old.
+        Only call this while the node's own controller is reachable, or the link record may be stale.
+
+        Args:
+            facts: The replicated state to read.
+            domain: The node's domain.
+            node: The node ID.
+            run: The run ID of the connecting agent, which changes whenever the agent restarts.
+            now_s: The current monotonic time.
         """
         write = facts.winner(Key(domain, f"nodes/{node}", LINK_STATE))
-        if write is None or not _has_another(write.body(), run):
+        if write is None or not _is_other_run_connected(write.body(), run):
             self._seen.pop(node, None)
             return False
-        first = self._seen.get(node)
-        if first is None or (first.run, first.stamp) != (run, write.stamp):
+        first_sighting = self._seen.get(node)
+        if first_sighting is None or (first_sighting.run, first_sighting.stamp) != (
+            run,
+            write.stamp,
+        ):
             self._seen[node] = _Sighting(now_s, run, write.stamp)
-            while len(self._seen) > MAX_REMEMBERED:
+            while len(self._seen) > MAX_TRACKED_NODES:
                 self._seen.popitem(last=False)
             return False
-        # A far node is noticed later.
-        is_far = write.body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
-        return now_s - first.at_s >= APART_S + is_far * (MAX_SILENCE_S + MAX_CONNECT_S)
+        # Detecting a lost link takes longer when latency is high.
+        is_high_latency = write.body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
+        return now_s - first_sighting.at_s >= MIN_SIGHTING_GAP_S + is_high_latency * (
+            MAX_SILENCE_S + MAX_CONNECT_S
+        )
 
 
-def _has_another(link: connectivity_pb2.LinkState, run: str) -> bool:
-    return link.mode in _LINKED and link.run not in ("", run)
+def _is_other_run_connected(link: connectivity_pb2.LinkState, run: str) -> bool:
+    return link.mode in _CONNECTED_MODES and link.run not in ("", run)

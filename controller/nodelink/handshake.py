@@ -27,31 +27,30 @@ from souverix.trust.identity import Kind
 from souverix.trust.secret_values import P256_BYTES, X25519_BYTES
 from souverix.v1 import audit_pb2, node_pb2, reconnect_pb2
 
-#: Longest source id and agent version. Our agents send UUIDs and release numbers.
+#: Maximum size of a source ID, run ID or agent version. Souverix agents send UUIDs and release numbers.
 MAX_ID_BYTES = 128
 
-#: Longest key for secret values, with the certificates that confirm it. Four certificates have about 3 KiB.
+#: Maximum size of a secret encryption key, including its certificate chain. Four certificates take about 3 KiB.
 MAX_ENCRYPTION_KEY_BYTES = 16 * 1024
 
-#: Rate (nodes per second) and burst of enrollments by hello frame. Enough for a rack that is switched on; stops a flood
-#: of invented names.
+#: Rate and burst of automatic enrollments. Allows a whole rack to power on, but throttles a flood of bogus node IDs.
 ENROLLMENTS_PER_S = 20.0
 ENROLLMENTS_BURST = 200
 
-#: Retry delay for agents whose controller still waits for its first contact with the parent. That takes seconds.
+#: Retry delay for agents while the controller is waiting for its first sync with the parent, which takes seconds.
 FIRST_CONTACT_RETRY_S = 1.0
 
 #: Retry delay for rejected agents. An operator must act first.
 REJECTED_RETRY_S = 30.0
 
 
-#: Time limit for each frame of a handshake. It is fixed, because the caller is not authenticated yet. It is generous,
-#: because a challenge and its proof have some KiB, and may share a far, thin line with those of a whole site.
+#: Timeout for each handshake frame. It is fixed because the caller is not authenticated yet. It is generous because a
+#: challenge and proof take several KiB, and a whole site may be reconnecting over one slow link.
 HANDSHAKE_TIMEOUT_S = 120.0
 
 
 class ConnectionRejected(Exception):
-    """The agent is rejected. Carries the contents of the goodbye frame."""
+    """Raised to reject an agent or relay. Carries the contents of the goodbye frame."""
 
     def __init__(
         self,
@@ -67,87 +66,102 @@ class ConnectionRejected(Exception):
 
 
 async def next_frame(requests: AsyncIterator[Any], kind: str) -> Any:
-    """Returns the next frame of a handshake. Raises `ConnectionRejected` if it does not come, or is of another kind."""
+    """Returns the next handshake frame. Raises `ConnectionRejected` on timeout, end of stream, or a wrong
+    frame kind.
+    """
     try:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             frame = await anext(requests)
     except TimeoutError:
-        problem = f"no {kind} came within {HANDSHAKE_TIMEOUT_S:g} s"
+        problem = f"handshake timed out: no {kind} frame received within {HANDSHAKE_TIMEOUT_S:g} s"
     except StopAsyncIteration:
-        problem = f"the stream ended before the {kind}"
+        problem = f"handshake failed: the stream closed before the {kind} frame was received"
     else:
         if frame.HasField(kind):
             return getattr(frame, kind)
-        problem = f"another frame came in place of the {kind}"
+        problem = f"handshake failed: expected a {kind} frame"
     raise ConnectionRejected(nodelink_pb2.LINK_END_PROTOCOL_ERROR, problem)
 
 
 def check_hello(hello: nodelink_pb2.AgentHello) -> None:
-    """Checks the form of a hello frame. Raises `ConnectionRejected`."""
+    """Raises `ConnectionRejected` if a hello frame is malformed."""
     check_names(hello.node, hello.source, hello.agent_version)
     if not hello.run or len(hello.run.encode()) > MAX_ID_BYTES:
-        _refuse(f"run must have 1 to {MAX_ID_BYTES} bytes")
+        _reject(f"invalid hello frame: run must be 1 to {MAX_ID_BYTES} bytes long")
     if len(hello.public_key) != PUBLIC_KEY_BYTES:
-        _refuse(f"public_key must have {PUBLIC_KEY_BYTES} bytes (Ed25519)")
+        _reject(f"invalid hello frame: public_key must be {PUBLIC_KEY_BYTES} bytes long (Ed25519)")
 
 
 def check_encryption_key(key: reconnect_pb2.EncryptionKey) -> None:
-    """Checks the form of a node's key for secret values. Raises `ConnectionRejected`."""
+    """Raises `ConnectionRejected` if a node's secret encryption key is malformed."""
     if key.ByteSize() > MAX_ENCRYPTION_KEY_BYTES:
-        _refuse(f"encryption_key has more than {MAX_ENCRYPTION_KEY_BYTES} bytes")
+        _reject(f"encryption_key exceeds {MAX_ENCRYPTION_KEY_BYTES} bytes")
     if key.public_key and len(key.public_key) not in (X25519_BYTES, P256_BYTES):
-        _refuse(f"encryption_key must have {X25519_BYTES} bytes (X25519) or {P256_BYTES} (P-256)")
+        _reject(
+            f"encryption_key must be {X25519_BYTES} bytes (X25519) or {P256_BYTES} bytes (P-256) long"
+        )
 
 
 def check_names(node: str, source: str, version: str = "") -> None:
-    """Checks a node's name, its agent's source id and its version. Raises `ConnectionRejected`."""
+    """Raises `ConnectionRejected` if the node ID, source ID or agent version is invalid."""
     if not is_valid_id(node):
-        _refuse(f"{node[:80]!r} is not a node id (lower-case letters, digits and '-', at most 63)")
+        _reject(
+            f"invalid node ID {node[:80]!r}: must be at most 63 lowercase letters, digits or hyphens"
+        )
     if not source or len(source.encode()) > MAX_ID_BYTES:
-        _refuse(f"source must have 1 to {MAX_ID_BYTES} bytes")
+        _reject(f"source must be 1 to {MAX_ID_BYTES} bytes long")
     if len(version.encode()) > MAX_ID_BYTES:
-        _refuse(f"agent_version is longer than {MAX_ID_BYTES} bytes")
+        _reject(f"agent_version is longer than {MAX_ID_BYTES} bytes")
 
 
-def _refuse(problem: str) -> NoReturn:
+def _reject(problem: str) -> NoReturn:
     raise ConnectionRejected(nodelink_pb2.LINK_END_PROTOCOL_ERROR, problem, REJECTED_RETRY_S)
 
 
-def waiting(hello: nodelink_pb2.AgentHello, highest: int) -> int:
-    """Returns how many queued reports are not durable here yet. Others are queued if their acknowledgement was lost."""
+def count_backlog(hello: nodelink_pb2.AgentHello, last_committed: int) -> int:
+    """Returns how many of the agent's buffered reports have not been committed yet.
+
+    The buffer can also contain reports up to `last_committed`, if their acknowledgement was lost.
+    """
     if not hello.oldest_report:
         return min(hello.backlog_reports, MAX_BACKLOG)
-    last = hello.oldest_report + hello.backlog_reports - 1
-    return int(max(0, min(hello.backlog_reports, last - highest, MAX_BACKLOG)))
+    last_buffered = hello.oldest_report + hello.backlog_reports - 1
+    return int(max(0, min(hello.backlog_reports, last_buffered - last_committed, MAX_BACKLOG)))
 
 
 def find_home(facts: Facts, controller: str, node: str) -> Home | None:
-    """Returns a node's home, or None if it is unknown. Raises `ConnectionRejected` if it is deleted or elsewhere."""
+    """Returns the node's home domain, or None if the node is unknown.
+
+    Raises:
+        ConnectionRejected: If the node was deleted or belongs to another controller.
+    """
     subject = f"nodes/{node}"
     home = home_of(facts, subject)
     if home is None:
         return None
-    deliverer = delivering_controller(state_of(facts).authority, home.domain)
-    if deliverer != controller:
+    home_controller = delivering_controller(state_of(facts).authority, home.domain)
+    if home_controller != controller:
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_MOVED,
-            f"{node} lives in domain {home.domain}, whose controller is {deliverer or 'not known here'}; "
-            "give the agent that controller's addresses",
+            f"node {node} belongs to domain {home.domain}, whose controller is "
+            f"{home_controller or 'unknown'}; configure the agent with that controller's addresses",
             REJECTED_RETRY_S,
         )
     if not exists(facts, home.domain, subject):
-        end = f"retired with domain {home.domain}" if is_retired(facts, home.domain) else "deleted"
+        status = (
+            f"retired with domain {home.domain}" if is_retired(facts, home.domain) else "deleted"
+        )
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_UNKNOWN_NODE,
-            f"{node} was {end}, and ids are never used again; give the node a new id",
+            f"node {node} was {status}, and node IDs cannot be reused; assign the node a new ID",
             REJECTED_RETRY_S,
         )
     return home
 
 
 @dataclass(slots=True)
-class Enrollment:
-    """Creates unknown nodes when they say hello, if the configuration allows it.
+class OpenEnrollment:
+    """Creates unknown nodes when they first connect, if open enrollment is configured.
 
     These machines have a manually issued certificate, or connect without TLS. Their nodes have no attributes until an
     operator sets them.
@@ -156,36 +170,37 @@ class Enrollment:
     is_open: bool
     rate: TokenBucket
     state: FederationState
-    #: Tells whether the controller is cut off, and may not create nodes meanwhile.
+    #: Returns whether the controller is disconnected from its parent and lacks the autonomy to create nodes.
     is_bound: Callable[[], bool] = lambda: False
 
     def check(self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float) -> Home:
-        """Returns the home for an unknown node. Raises `ConnectionRejected` if the node cannot enroll now."""
+        """Returns the home that a new node will get. Raises `ConnectionRejected` if the node cannot enroll now."""
         if not self.is_open:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
-                f"{hello.node} is not known here and enrollment is not open; create it with "
-                f"'souverixctl create node {hello.node}'",
+                f"node {hello.node} not found and enrollment is not open; create it with 'souverixctl "
+                f"create node {hello.node}'",
                 REJECTED_RETRY_S,
             )
         if not self.state.authority.term_of(journal.identity.domain):
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
-                f"{journal.identity.controller} does not know its authority yet, which its first contact with the "
-                "parent brings; nodes enroll after that",
+                f"controller {journal.identity.controller} cannot enroll nodes until it has completed "
+                "its first sync with its parent",
                 FIRST_CONTACT_RETRY_S,
             )
         if self.is_bound():
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
-                f"{journal.identity.controller} cannot reach its parent, and has no autonomy (can_operate_isolated) to "
-                "create nodes alone; nodes enroll when the link is back",
+                f"controller {journal.identity.controller} cannot enroll nodes while it is "
+                "disconnected from its parent, because its autonomy does not include "
+                "can_operate_isolated",
                 REJECTED_RETRY_S,
             )
         if not self.rate.take(now_s):
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
-                f"more than {ENROLLMENTS_PER_S:g} nodes a second want to enroll; wait for a turn",
+                f"enrollment rate limit exceeded ({ENROLLMENTS_PER_S:g} nodes per second); retry later",
                 max(1.0, self.rate.wait_s(now_s)),
             )
         return Home(journal.identity.domain, 1)
@@ -199,11 +214,18 @@ class Enrollment:
         encryption_key: reconnect_pb2.EncryptionKey,
         certificate_owner: ClientIdentity | None,
     ) -> None:
-        """Creates the node in the controller's own domain and pins its key, which its agent has proved to hold.
+        """Creates the node in the controller's own domain and pins its agent key.
 
-        `source` is the caller's address, for the audit entry. `relay` is the id of the relay that carries the
-        connection, or "". `encryption_key` is the node's key for secret values, if it has one. `certificate_owner` is
-        the owner of the certificate that is bound to the agent's key. Raises `ConnectionRejected`.
+        Args:
+            journal: The leader's journal.
+            hello: The agent's hello frame. The caller must have verified possession of its key.
+            source: The agent's network address, for the audit entry.
+            relay: The ID of the relay that carries the connection, or an empty string.
+            encryption_key: The node's secret encryption key, or an empty message.
+            certificate_owner: The identity in the certificate that the agent key is bound to, or None without TLS.
+
+        Raises:
+            ConnectionRejected: If the node already exists.
         """
         if certificate_owner is not None:
             is_relay = certificate_owner.identity.kind is Kind.RELAY
@@ -212,7 +234,9 @@ class Enrollment:
         try:
             await commit(
                 journal,
-                lambda p: _draft(p, hello, source, is_relay, encryption_key, certificate_owner),
+                lambda p: _draft_enrollment(
+                    p, hello, source, is_relay, encryption_key, certificate_owner
+                ),
             )
         except AlreadyExists as error:
             raise ConnectionRejected(
@@ -220,7 +244,7 @@ class Enrollment:
             ) from error
 
 
-def _draft(
+def _draft_enrollment(
     proposal: Proposal,
     hello: nodelink_pb2.AgentHello,
     source: str,
@@ -228,7 +252,7 @@ def _draft(
     encryption_key: reconnect_pb2.EncryptionKey,
     certificate_owner: ClientIdentity | None,
 ) -> None:
-    """Writes existence, placement, spec and lifecycle of the new node, and the audit entry."""
+    """Writes the records for a new node, its pinned key, and the audit entry."""
     identity = proposal.identity
     principal = f"node:{hello.node}"
     draft_enrolled_node(

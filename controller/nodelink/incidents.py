@@ -1,6 +1,7 @@
-"""Records incidents of returning nodes: wrong keys, two agents of one node, a backlog that was tampered with.
+"""Records reconnect incidents, such as a wrong key, a duplicate agent, or a backlog that was tampered with.
 
-Writes the `reconnect_incident` facts and their audit entries at a limited rate. Isolates a node whose backlog was refused.
+The `reconnect_incident` records and their audit entries are rate-limited. A node whose backlog is rejected is
+quarantined.
 """
 
 from __future__ import annotations
@@ -22,26 +23,28 @@ from souverix.formatting import enum_name
 from souverix.trust.identity import Identity
 from souverix.v1 import audit_pb2, reconnect_pb2
 
-#: Rate (per second) and burst of recorded incidents. Each incident is sent to every level above, so callers must not be
-#: able to cause many.
+#: Rate and burst at which incidents are recorded. Incidents replicate to all upstream controllers, so callers must not
+#: be able to flood the log with them.
 INCIDENTS_PER_S = 1.0
 INCIDENTS_BURST = 50
 
-#: Incidents of one node or caller that may be recorded at once. Then it gets one in `REPEATED_AFTER_S`, so that it
-#: cannot use up the rate of all, and hide the incidents of others.
+#: Burst limit per node or caller, refilled at one incident per `DEDUP_WINDOW_S`. Prevents a single caller from
+#: exhausting the global limit and hiding other incidents.
 INCIDENTS_BURST_PER_NODE = 10
 
-#: Time between two records of the same incident of one node. A rejected agent tries again every 30 seconds.
-REPEATED_AFTER_S = 600.0
+#: Minimum interval between records of the same incident for one node. A rejected agent retries every 30 seconds.
+DEDUP_WINDOW_S = 600.0
 
-#: Incidents remembered to detect repeats.
-MAX_REMEMBERED = 10_000
+#: Capacity of the deduplication cache.
+MAX_DEDUP_ENTRIES = 10_000
 
-#: The condition for releasing a node whose backlog was refused.
-EXIT_CONDITION = "the node's state directory is found sound, or is given up with its key"
+#: The quarantine exit condition for a node whose backlog was rejected.
+EXIT_CONDITION = (
+    "the agent's state directory has been verified, or has been discarded along with its key"
+)
 
 
-class Incidents:
+class IncidentRecorder:
     """Records the incidents of one replica. Times are monotonic seconds."""
 
     def __init__(self, now_s: float) -> None:
@@ -57,10 +60,10 @@ class Incidents:
         incident: reconnect_pb2.ReconnectIncident,
         now_s: float,
     ) -> bool:
-        """Records an incident, unless it is a repeat or the rate limit is reached. Returns whether it was recorded."""
+        """Records `incident` for `node` unless it is a duplicate or rate-limited. Returns whether it was recorded."""
         if not self._admit(node, incident, now_s):
             return False
-        await commit(journal, lambda proposal: _draft(proposal, domain, node, incident))
+        await commit(journal, lambda proposal: _draft_incident(proposal, domain, node, incident))
         return True
 
     async def audit(
@@ -70,7 +73,7 @@ class Incidents:
         incident: reconnect_pb2.ReconnectIncident,
         now_s: float,
     ) -> None:
-        """Audits the incident of a caller that is no node of this controller, within the same limits."""
+        """Writes only an audit entry, for a `caller` that is not one of this controller's nodes. Rate limits apply."""
         if self._admit(str(caller), incident, now_s):
             domain = journal.identity.domain
             record = _audit_record(caller.principal, f"domains/{domain}", incident)
@@ -78,38 +81,42 @@ class Incidents:
 
     def _admit(self, name: str, incident: reconnect_pb2.ReconnectIncident, now_s: float) -> bool:
         key = (name, int(incident.kind), incident.reason + incident.offered_key_id)
-        earlier_s = self._recorded.get(key)
-        if earlier_s is not None and now_s - earlier_s < REPEATED_AFTER_S:
+        last_recorded_s = self._recorded.get(key)
+        if last_recorded_s is not None and now_s - last_recorded_s < DEDUP_WINDOW_S:
             return False
-        own = self._rates.get(name) or TokenBucket(
-            1 / REPEATED_AFTER_S, INCIDENTS_BURST_PER_NODE, now_s
+        caller_limiter = self._rates.get(name) or TokenBucket(
+            1 / DEDUP_WINDOW_S, INCIDENTS_BURST_PER_NODE, now_s
         )
-        if own.wait_s(now_s) or not self._rate.take(now_s):
+        if caller_limiter.wait_s(now_s) or not self._rate.take(now_s):
             return False
-        own.take(now_s)
-        _remember(self._rates, name, own)
-        _remember(self._recorded, key, now_s)
+        caller_limiter.take(now_s)
+        _put_lru(self._rates, name, caller_limiter)
+        _put_lru(self._recorded, key, now_s)
         return True
 
     async def refuse_backlog(
         self, journal: Journal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
     ) -> None:
-        """Records a refused backlog and isolates its node. No rate limit applies: each refusal must isolate."""
-        await commit(journal, lambda proposal: _draft_refusal(proposal, domain, node, incident))
+        """Records `incident` for a rejected backlog and quarantines `node`. This is never rate-limited."""
+        await commit(
+            journal, lambda proposal: _draft_backlog_rejection(proposal, domain, node, incident)
+        )
 
     async def resolve(self, journal: Journal, domain: str, node: str) -> None:
-        """Marks a node's open incident, if any, as resolved, because the node returned correctly."""
+        """Resolves the node's open incident, if any, after a successful reconnect."""
         await commit(journal, lambda proposal: draft_resolution(proposal, domain, node))
 
 
-def _remember(table: OrderedDict[Any, Any], key: object, value: object) -> None:
+def _put_lru(table: OrderedDict[Any, Any], key: object, value: object) -> None:
     table[key] = value
     table.move_to_end(key)
-    if len(table) > MAX_REMEMBERED:
+    if len(table) > MAX_DEDUP_ENTRIES:
         table.popitem(last=False)
 
 
-def open_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReconnectIncident | None:
+def find_open_incident(
+    facts: Facts, domain: str, node: str
+) -> reconnect_pb2.ReconnectIncident | None:
     """Returns the last incident of a node, or None if there is none or it is resolved."""
     incident: reconnect_pb2.ReconnectIncident | None = RECONNECT_INCIDENT.read(
         facts, domain, f"nodes/{node}"
@@ -117,9 +124,9 @@ def open_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.Reconne
     return None if incident is None or incident.HasField("resolve_time") else incident
 
 
-def is_backlog_refused(facts: Facts, domain: str, node: str) -> bool:
-    """Returns whether a node is still isolated because its backlog was refused."""
-    incident = open_incident(facts, domain, node)
+def is_backlog_rejected(facts: Facts, domain: str, node: str) -> bool:
+    """Returns whether a node is still isolated because its backlog was rejected."""
+    incident = find_open_incident(facts, domain, node)
     if incident is None or incident.kind != reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED:
         return False
     return is_isolated(facts, domain, node)
@@ -139,8 +146,12 @@ def draft_resolution(
     request_id: str = "",
     request_digest: bytes = b"",
 ) -> None:
-    """Writes that the open incident of a node, if any, is resolved."""
-    incident = open_incident(proposal, domain, node)
+    """Marks the node's open incident, if any, as resolved.
+
+    `principal`, `request_id` and `request_digest` identify the API request that resolves the incident. By default, the
+    write is attributed to this controller.
+    """
+    incident = find_open_incident(proposal, domain, node)
     if incident is None:
         return
     resolved = reconnect_pb2.ReconnectIncident()
@@ -157,26 +168,26 @@ def draft_resolution(
     )
 
 
-def _draft(
+def _draft_incident(
     proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
 ) -> None:
     subject, controller = f"nodes/{node}", proposal.identity.controller
     if not exists(proposal, domain, subject):
         return
     incident.time.CopyFrom(timestamp(proposal.wall_ms))
-    record = proposal.state.authority.records.get(domain)
-    # The incident of a refused backlog keeps the node's reports out. A later one must not lift that.
-    if not is_backlog_refused(proposal, domain, node):
+    authority_record = proposal.state.authority.records.get(domain)
+    # A rejected-backlog incident blocks the node's reports, so a later incident must not overwrite it.
+    if not is_backlog_rejected(proposal, domain, node):
         proposal.write(
             domain,
             subject,
             RECONNECT_INCIDENT,
             incident,
             principal=f"controller:{controller}",
-            unconfirmed=record is None or record.master_of_record != controller,
+            unconfirmed=authority_record is None or authority_record.master_of_record != controller,
         )
-    audited = _audit_record(f"node:{node}", f"domains/{domain}/{subject}", incident)
-    write_audit(proposal, audited, domain=domain)
+    audit_record = _audit_record(f"node:{node}", f"domains/{domain}/{subject}", incident)
+    write_audit(proposal, audit_record, domain=domain)
 
 
 def _audit_record(
@@ -196,7 +207,7 @@ def _audit_record(
 
 
 def _audit_details(incident: reconnect_pb2.ReconnectIncident) -> dict[str, str]:
-    """Returns the details of an audit entry."""
+    """Returns the incident's non-empty evidence fields, for its audit entry."""
     backlog = incident.backlog
     details = {
         "key_id": backlog.key_id or incident.offered_key_id,
@@ -213,19 +224,19 @@ def _audit_details(incident: reconnect_pb2.ReconnectIncident) -> dict[str, str]:
     return {name: value for name, value in details.items() if value}
 
 
-def _draft_refusal(
+def _draft_backlog_rejection(
     proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
 ) -> None:
-    _draft(proposal, domain, node, incident)
+    _draft_incident(proposal, domain, node, incident)
     key = Key(domain, f"nodes/{node}", LIFECYCLE)
-    recorded = key.read(proposal)
-    if (stage_of(recorded), Trigger.QUARANTINE) not in TRANSITIONS:
+    lifecycle = key.read(proposal)
+    if (stage_of(lifecycle), Trigger.QUARANTINE) not in TRANSITIONS:
         return
     principal = f"controller:{proposal.identity.controller}"
     request = TransitionRequest(
         Trigger.QUARANTINE,
-        f"the backlog was refused: {incident.reason}",
+        f"the node's report backlog was rejected: {incident.reason}",
         exit_condition=EXIT_CONDITION,
         decided_by=principal,
     )
-    proposal.write(*key, transit(recorded, request, proposal.wall_ms), principal=principal)
+    proposal.write(*key, transit(lifecycle, request, proposal.wall_ms), principal=principal)

@@ -1,4 +1,4 @@
-"""One agent's stream: the outbox, the fence on the frames, and the end of the stream."""
+"""The stream to one agent: its outbox, fencing of outgoing frames, and shutdown."""
 
 from __future__ import annotations
 
@@ -10,44 +10,45 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from controller.auth.identities import ClientIdentity
-from controller.fleet.connectivity.timing import Timing
-from controller.nodelink.session_states import Session
+from controller.fleet.connectivity.timing import LinkTiming
+from controller.nodelink.session_states import NodeSession
 from souverix.agent.v1 import nodelink_pb2
 from souverix.transport.flow import Flow, new_reassembler
 from souverix.transport.path import PathEstimate
 from souverix.v1.trust_pb2 import InstalledTrust, TrustBundle
 
-#: Frames that may wait for a slow agent: a window of commands, their cancels, and acknowledgements. Above this the link
-#: ends. Nothing is lost, because everything is sent again over the next link.
+#: Outbox capacity: enough for a full window of commands, cancellations and acknowledgements. On overflow the link is
+#: closed. Nothing is lost, because the frames are resent when the agent reconnects.
 MAX_OUTBOX_FRAMES = 256
 
-#: What is kept of a hello: so many ids of commands, and so much of each id or digest. Real ones are shorter.
+#: Limits on the number of command IDs, and the length of each ID or digest, retained from a hello frame.
 MAX_HELD_COMMANDS = 64
 MAX_ID_LENGTH = 200
 
-#: Time allowed for the goodbye frame before the stream is cut.
+#: Time allowed for sending the goodbye frame before the stream is cancelled.
 GOODBYE_GRACE_S = 2.0
 
-#: An agent that is still heard this long after it was allowed to leave, besides the way there and back, has stayed.
-LEAVES_WITHIN_S = 5.0
+#: An agent that is still sending this long (plus two round trips) after it was allowed to disconnect is assumed to be
+#: staying connected.
+LEAVE_GRACE_S = 5.0
 
-#: Largest frame that an agent may send in fragments: its own limit for a frame.
+#: Maximum size of a reassembled frame. Matches the agent's own limit.
 MAX_FRAME_BYTES = 1024 * 1024
 
-#: Small frames that need not wait for a large one, or for room in the window.
+#: Small frames that bypass large transfers and the flow control window.
 _URGENT_KINDS = frozenset(
     {"heartbeat_ack", "heartbeat_timing", "report_ack", "attestation_challenge"}
 )
 
-#: Frames without an effect on the node. The fence never changes on a stream, and would only make them larger.
+#: Frames that have no effect on the node. They omit the fence, which is constant for a stream, to save bandwidth.
 _UNFENCED_KINDS = frozenset({"heartbeat_ack", "fragment", "receipt"})
 
 NOT_LEADER_MESSAGE = "this replica is no longer the leader; try the controller's other addresses"
 
 
 @dataclass(frozen=True, slots=True)
-class End:
-    """Why a link ended, for the node's history. `is_transition` is False if the node's connectivity did not change."""
+class LinkCloseReason:
+    """Why a link closed, for the node's history. `is_transition` is False if the node's connectivity is unaffected."""
 
     reason: str
     evidence: str
@@ -55,11 +56,14 @@ class End:
 
 
 @dataclass(frozen=True, slots=True)
-class Newcomer:
-    """An agent that wants a link.
+class ConnectionAttempt:
+    """An agent's attempt to open a link.
 
-    `peer` is its address, `relay` the relay it came through, `certificate` the fingerprint of its certificate, `at_s`
-    the time of its call in monotonic seconds.
+    Attributes:
+        peer: The agent's network address.
+        relay: The ID of the agent's relay, or an empty string.
+        certificate: The fingerprint of the node certificate.
+        at_s: The monotonic time of the attempt.
     """
 
     peer: str
@@ -69,15 +73,16 @@ class Newcomer:
 
 
 def idle_clock_s() -> float:
-    """Returns the time of a clock that stands while this process works.
+    """Reads a clock that only advances while this process is idle.
 
-    A busy controller reads answers late. By this clock, that does not make a node seem far away.
+    A busy controller reads responses late. Measuring round trips with this clock keeps that delay from being mistaken
+    for network latency.
     """
     return time.monotonic() - time.process_time()
 
 
 class Link:
-    """One stream. `has_lease` returns whether the leadership lease is valid. Without it, only goodbyes are sent."""
+    """The stream to one agent. Once `has_lease` reports that the leader's lease is lost, only a goodbye is sent."""
 
     def __init__(
         self,
@@ -85,11 +90,11 @@ class Link:
         domain: str,
         source: str,
         run: str,
-        session: Session,
+        session: NodeSession,
         fence: nodelink_pb2.Fence,
         now_s: float,
         has_lease: Callable[[], bool],
-        timing: Timing,
+        timing: LinkTiming,
     ) -> None:
         self.node = node
         self.domain = domain
@@ -99,63 +104,63 @@ class Link:
         self.fence = fence
         #: The agent's address.
         self.peer = ""
-        #: Id of the relay that the agent comes through, or "".
+        #: The ID of the agent's relay, or an empty string for a direct link.
         self.relay = ""
-        #: The owner of the certificate that is bound to the agent's key. None without TLS.
+        #: The identity in the certificate that the agent key is bound to, or None without TLS.
         self.certificate_owner: ClientIdentity | None = None
-        #: The same, but only if the stream was opened with another certificate, as a relay does. Then the end of this
-        #: certificate must be checked separately.
+        #: Equal to `certificate_owner` if the stream was opened with a different certificate, such as a relay's. Expiry
+        #: and revocation of the node certificate must then be checked separately.
         self.relayed_certificate: ClientIdentity | None = None
-        #: The heartbeat interval that the agent was told last.
+        #: The heartbeat interval last sent to the agent.
         self.interval_s = timing.interval_s
-        #: Whether the agent can be told the addresses of the replicas.
+        #: Whether the agent accepts a list of replica addresses.
         self.supports_replicas = False
-        #: Whether the agent can be asked for tunnels.
+        #: Whether the agent accepts tunnel requests.
         self.supports_tunnels = False
-        #: The node's public key for secrets, as the agent has proved it; b"" for none.
+        #: The node's authenticated public key for secret encryption, or empty if it has none.
         self.encryption_key = b""
-        #: The agent's roots and authorities when it connected; None if it takes no others. And what it was told last.
+        #: The agent's CAs when it connected (None if it does not accept updates), and the trust bundle last sent to it.
         self.installed_trust: InstalledTrust | None = None
         self.told_trust: TrustBundle | None = None
-        #: Time without a frame after which the link counts as dead, on a fast path.
+        #: The idle timeout, before adjusting for the link's latency.
         self.silence_limit_s = timing.node_silence_s
-        #: Until then the link is not dead, because the agent may still keep to an earlier, slower timing.
+        #: The idle timeout is suspended until this time, for example while the agent adopts a shorter interval.
         self.excused_until_s = now_s
         self.heard_s = now_s
-        #: When its last frame came. `heard_s` is also advanced when this process has stalled.
+        #: When the last frame arrived. Unlike `heard_s`, this is not adjusted after the process stalls.
         self.last_frame_s = now_s
         self.flow: Flow[nodelink_pb2.ConnectResponse, nodelink_pb2.ConnectRequest] = Flow(
             nodelink_pb2.ConnectResponse, PathEstimate(), new_reassembler(MAX_FRAME_BYTES)
         )
-        #: Whether a frame has come after the welcome. Only then the node is known to be connected.
+        #: Whether a frame has arrived since the welcome. Only then is the node known to be connected.
         self.has_answered = False
         self.on_answer: Callable[[Link], None] = lambda link: None
-        #: The shortest round trip of the handshake, by `idle_clock_s`.
+        #: The shortest round-trip time during the handshake, measured with `idle_clock_s`.
         self.handshake_rtt_s = 0.0
         self.rtt_s: float | None = None
         self.backlog_reports = 0
-        #: Digest of the desired state that the agent holds: b"" for none, and None if it is not known which.
+        #: Digest of the agent's desired state. Empty if the agent has none, or None if the digest is unknown.
         self.desired_state: bytes | None = b""
-        #: Digest of the successions of pins that the agent holds. None: it takes none.
+        #: Digest of the agent's key successions, or None if the agent does not support them.
         self.pin_successions: bytes | None = None
-        #: The `upcoming` that the agent was told last, serialized. None: it takes none.
+        #: The serialized `upcoming` message last sent to the agent, or None if the agent does not support it.
         self.upcoming: bytes | None = None
-        #: The content of the desired version depends on the component or the platform in the node's next report.
+        #: True if resolving the desired version requires the component or platform from the node's next report.
         self.awaits_report = False
-        #: The commands that the agent had when it connected, until the dispatcher knows of them.
+        #: IDs of the commands that the agent had when it connected. Cleared once the dispatcher has read them.
         self.held_commands: frozenset[str] = frozenset()
-        #: The longest time between two visits of the agent; 0 if it stays connected.
+        #: The maximum interval between scheduled connections, or 0 if the agent is permanently connected.
         self.connect_interval_s = 0.0
-        #: When it was last allowed to leave, and when it will be back then.
+        #: When the agent was last allowed to disconnect, and when its next connection is due.
         self.granted_leave: tuple[float, float] | None = None
-        #: Whether its desired state, and the need for an attestation, are still to be looked at.
+        #: Whether the drift corrector and the attestation scheduler still have to process this link.
         self.awaits_desired_state = self.awaits_challenge = False
-        #: Another agent with the node's key, until it is known which of the two is alive.
-        self.challenger: Newcomer | None = None
-        #: Set once, by the first of these: the agent leaves, the stream breaks, or the controller ends it.
-        self.end_reason: End | None = None
-        #: Saves what the node's next link needs. Called before the next link opens, which can be before this stream has
-        #: ended.
+        #: A second agent that tried to connect with the node's key. Set until it is known whether both are alive.
+        self.challenger: ConnectionAttempt | None = None
+        #: Set once, when the agent disconnects, the stream breaks, or the controller closes the link.
+        self.end_reason: LinkCloseReason | None = None
+        #: Saves state for the node's next link. Called before that link opens, possibly while this stream is still
+        #: open.
         self.hand_over: Callable[[], None] = lambda: None
         self._opened_s = now_s
         self._welcomed_s = idle_clock_s()
@@ -168,23 +173,27 @@ class Link:
 
     @property
     def is_open(self) -> bool:
-        """Returns whether frames can still be sent and received."""
+        """Whether frames can still be sent and received."""
         return self.end_reason is None
 
     @property
     def allowed_silence_s(self) -> float:
-        """Time without a frame after which the link counts as dead, on its path."""
+        """The idle timeout, adjusted for the link's latency."""
         return self.flow.silence_limit_s(self.silence_limit_s)
 
     def receive(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest | None:
-        """Returns an authenticated frame with all its content, or None if there is none yet. Raises `FragmentError`."""
-        whole = self.flow.receive(frame, self.heard_s)
-        if whole is None or frame.position:
+        """Passes an authenticated frame to reassembly, and returns the complete frame or None if there is none yet.
+
+        Raises:
+            FragmentError: If a fragment is invalid.
+        """
+        complete_frame = self.flow.receive(frame, self.heard_s)
+        if complete_frame is None or frame.position:
             self._to_send.set()
-        return whole
+        return complete_frame
 
     def heard(self, now_s: float) -> None:
-        """Notes that a frame has come from the agent."""
+        """Records that a frame has arrived from the agent."""
         self.heard_s = self.last_frame_s = now_s
         if not self.has_answered and self.is_open:
             self.has_answered = True
@@ -193,26 +202,30 @@ class Link:
             self.on_answer(self)
 
     def return_s(self) -> float | None:
-        """Returns when the agent will be back, if it has left as it was allowed to; otherwise None."""
+        """Returns when the next connection is due if the agent disconnected with permission, otherwise None."""
         if self.granted_leave is None:
             return None
         granted_s, return_s = self.granted_leave
-        has_stayed = self.heard_s - granted_s > LEAVES_WITHIN_S + 2 * (
+        has_stayed = self.heard_s - granted_s > LEAVE_GRACE_S + 2 * (
             self.rtt_s or self.handshake_rtt_s
         )
         return None if has_stayed else return_s
 
     def has_completed_visit(self) -> bool:
-        """Tells whether the link has ended because the agent left as it was allowed to, and will be back."""
-        ended = self.end_reason
-        if ended is None or not ended.is_transition or ended.reason == "agent_stopped":
+        """Returns whether the link closed because a scheduled connection completed normally."""
+        close_reason = self.end_reason
+        if (
+            close_reason is None
+            or not close_reason.is_transition
+            or close_reason.reason == "agent_stopped"
+        ):
             return False
         return self.return_s() is not None
 
     def note_held(self, hello: nodelink_pb2.AgentHello) -> None:
-        """Notes what the agent holds already, so that it is not sent again."""
-        held = hello.held_commands[:MAX_HELD_COMMANDS]
-        self.held_commands = frozenset(each[:MAX_ID_LENGTH] for each in held)
+        """Records which commands, desired state and key successions the agent has, so that they are not resent."""
+        command_ids = hello.held_commands[:MAX_HELD_COMMANDS]
+        self.held_commands = frozenset(command_id[:MAX_ID_LENGTH] for command_id in command_ids)
         digest = hello.desired_state_digest[:MAX_ID_LENGTH]
         self.desired_state = (digest or None) if hello.has_desired_state else b""
         self.upcoming = b"" if hello.supports_upcoming else None
@@ -220,11 +233,13 @@ class Link:
             self.pin_successions = hello.pin_successions_digest[:MAX_ID_LENGTH]
 
     def send(self, frame: nodelink_pb2.ConnectResponse) -> bool:
-        """Queues a frame. Returns False if the link has ended, or ends now because the agent reads too slowly."""
+        """Queues a frame. Returns False if the link is closed. Overflowing the outbox also closes the link."""
         if not self.is_open:
             return False
         if len(self._outbox) >= MAX_OUTBOX_FRAMES:
-            message = f"{MAX_OUTBOX_FRAMES} frames wait: the agent reads too slowly"
+            message = (
+                f"send queue is full ({MAX_OUTBOX_FRAMES} frames): the agent is reading too slowly"
+            )
             self.end(nodelink_pb2.LINK_END_UNSPECIFIED, "too_slow", message)
             return False
         if frame.HasField("command") or frame.heartbeat_ack.nonce:
@@ -233,8 +248,8 @@ class Link:
         self._to_send.set()
         return True
 
-    def retime(self, timing: Timing, now_s: float) -> None:
-        """Tells the agent a timing. It answers with a heartbeat."""
+    def retime(self, timing: LinkTiming, now_s: float) -> None:
+        """Sends new heartbeat timing to the agent, which responds with a heartbeat."""
         if timing.node_silence_s < self.silence_limit_s:
             self.excused_until_s = max(self.excused_until_s, now_s + self.silence_limit_s)
         self.interval_s, self.silence_limit_s = timing.interval_s, timing.node_silence_s
@@ -254,25 +269,31 @@ class Link:
         is_transition: bool = True,
         retry_after_s: float = 0,
     ) -> None:
-        """Ends the stream with a goodbye. Drops the waiting frames; they are repeated over the next link.
+        """Closes the stream with a goodbye frame. Queued frames are dropped, and resent when the agent reconnects.
 
-        The node's history tells `why`, and `evidence` in place of the message if there is any.
+        Args:
+            reason: The reason code sent to the agent.
+            history_reason: The reason code for the node's history.
+            message: The explanation sent to the agent.
+            evidence: The explanation for the node's history. Defaults to `message`.
+            is_transition: Whether closing the link affects the node's connectivity mode.
+            retry_after_s: How long the agent should wait before reconnecting, or 0 to leave it unspecified.
         """
         if not self.is_open:
             return
-        self.end_reason = End(why, evidence or message, is_transition)
+        self.end_reason = LinkCloseReason(why, evidence or message, is_transition)
         self._outbox.clear()
-        self._goodbye = self._fenced(goodbye(reason, message, retry_after_s))
+        self._goodbye = self._fenced(build_goodbye(reason, message, retry_after_s))
         self._to_send.set()
         if self._task is not None:
             self._cancel_timer = asyncio.get_running_loop().call_later(
                 GOODBYE_GRACE_S, self._task.cancel
             )
 
-    def left(self, end: End) -> None:
-        """Notes that the agent has gone. No goodbye is sent."""
+    def left(self, reason: LinkCloseReason) -> None:
+        """Marks the link as closed by the agent. No goodbye frame is sent."""
         if self.is_open:
-            self.end_reason = end
+            self.end_reason = reason
             self._to_send.set()
 
     async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse, None]:
@@ -299,9 +320,9 @@ class Link:
         flow, outbox, now_s = self.flow, self._outbox, time.monotonic()
         if (frame := flow.next_frame(now_s)) is not None:
             return self._fenced(frame)
-        for at, frame in enumerate(outbox):
+        for index, frame in enumerate(outbox):
             if frame.WhichOneof("kind") in _URGENT_KINDS:
-                del outbox[at]
+                del outbox[index]
                 return self._fenced(frame)
             if flow.has_room:
                 return self._fenced(flow.send(outbox.popleft(), now_s))
@@ -313,10 +334,17 @@ class Link:
         return frame
 
 
-def goodbye(
+def build_goodbye(
     reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0, leader_address: str = ""
 ) -> nodelink_pb2.ConnectResponse:
-    """Returns the frame that ends a link."""
+    """Builds the goodbye frame that closes a link.
+
+    Args:
+        reason: The machine-readable reason.
+        message: The explanation for operators.
+        retry_after_s: How long the agent should wait before reconnecting, or 0 to leave it unspecified.
+        leader_address: The leader's address, if the agent should connect there instead.
+    """
     body = nodelink_pb2.LinkGoodbye(reason=reason, message=message, leader_address=leader_address)
     if retry_after_s > 0:
         body.retry_after.FromMilliseconds(int(retry_after_s * 1000))

@@ -1,4 +1,4 @@
-"""The table of links: which nodes are connected, and when each was last heard. Heartbeats write nothing else."""
+"""The in-memory table of connected nodes, with idle timeouts and heartbeat timing."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from controller.fleet.connectivity.timing import Timing
+from controller.fleet.connectivity.timing import LinkTiming
 from controller.nodelink.link import Link
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
-#: An agent is told a new interval when its own differs by more than this factor. So a zone whose size changes a little
-#: sends nothing.
+#: An agent is only sent a new heartbeat interval if it differs from the agent's current interval by more than this
+#: factor, so that small changes in the node count cause no traffic.
 RETIME_FACTOR = 1.2
 
-#: Pauses between two sweeps after which this process counts as having stood still.
+#: The process is considered to have stalled if this many sweep intervals pass without a sweep.
 STALL_SWEEPS = 3
 
 
 class Links:
-    """The links of one replica, at most one for each node. `timing` is that of the present number of nodes."""
+    """A replica's links, at most one per node. `timing` is scaled to the current node count."""
 
-    def __init__(self, max_links: int, timing: Timing) -> None:
+    def __init__(self, max_links: int, timing: LinkTiming) -> None:
         self._links: dict[str, Link] = {}
         self.max_links = max_links
         self.timing = timing
-        #: Where the replicas are reached, for the welcome. None: not known yet.
+        #: The replica addresses to send in the welcome frame, or None if they are not known yet.
         self.advertised: ReplicaAddresses | None = None
         self._swept_s: float | None = None
 
@@ -39,7 +39,7 @@ class Links:
 
     @property
     def is_full(self) -> bool:
-        """Returns whether the table has no room for another link."""
+        """Whether the link limit has been reached."""
         return len(self._links) >= self.max_links
 
     def get(self, node: str) -> Link | None:
@@ -47,24 +47,26 @@ class Links:
         return self._links.get(node)
 
     def is_alive(self, link: Link, now_s: float) -> bool:
-        """Returns whether the link is open and the agent was heard recently."""
+        """Returns whether the link is open and has not exceeded its idle timeout."""
         return link.is_open and (
             now_s - link.heard_s <= link.allowed_silence_s or now_s <= link.excused_until_s
         )
 
     def add(self, link: Link) -> None:
-        """Adds a link. The node must not have one."""
+        """Adds a link for a node that does not already have one."""
         self._links[link.node] = link
 
     def remove(self, link: Link) -> bool:
-        """Removes a link. Returns False if it was removed before."""
+        """Removes a link. Returns False if it was already removed."""
         if self._links.get(link.node) is not link:
             return False
         del self._links[link.node]
         return True
 
     def sweep(self, now_s: float) -> None:
-        """Ends the links that were silent for too long. A delay of this process itself does not count as silence."""
+        """Closes links that have exceeded their idle timeout. Time during which this process was stalled is
+        excluded.
+        """
         stall_s = STALL_SWEEPS * self.timing.min_interval_s
         if self._swept_s is not None and now_s - self._swept_s > stall_s:
             for link in self._links.values():
@@ -75,18 +77,18 @@ class Links:
                 link.end(
                     nodelink_pb2.LINK_END_UNSPECIFIED,
                     "heartbeats_missed",
-                    "no heartbeat came in time",
-                    f"nothing heard for {now_s - link.heard_s:.1f} s, limit {link.allowed_silence_s:.3g} s",
+                    "heartbeat timed out",
+                    f"no heartbeat for {now_s - link.heard_s:.1f} s, limit {link.allowed_silence_s:.3g} s",
                 )
 
     def expect(self, nodes: int) -> None:
-        """Sets the timing for this number of nodes, or for as many as may be linked."""
+        """Scales the heartbeat timing to a node count, capped at the link limit."""
         self.timing = replace(self.timing, nodes=min(nodes, self.max_links))
 
     def retime(self, now_s: float) -> None:
-        """Tells some of the agents whose interval is out of date the present one. Call it once for each sweep.
+        """Sends the current heartbeat timing to a batch of agents whose interval is outdated. Call once per sweep.
 
-        Each answers at once. So no more are told than may send a heartbeat until the next sweep.
+        Each agent responds with an immediate heartbeat, so the batch is sized to stay within the heartbeat rate limit.
         """
         timing = self.timing
         low_s, high_s = timing.interval_s / RETIME_FACTOR, timing.interval_s * RETIME_FACTOR
@@ -99,7 +101,7 @@ class Links:
             link.retime(timing, now_s)
 
     def advertise(self, addresses: ReplicaAddresses) -> None:
-        """Tells the agents, now and when they connect, where the replicas are reached."""
+        """Sends the replica addresses to all connected agents, and stores them for agents that connect later."""
         self.advertised = addresses
         for link in self:
             if link.supports_replicas:
@@ -108,11 +110,18 @@ class Links:
     def end_all(
         self,
         reason: nodelink_pb2.LinkEnd,
-        why: str,
+        history_reason: str,
         message: str,
-        concerned: Callable[[Link], bool] = lambda link: True,
+        predicate: Callable[[Link], bool] = lambda link: True,
     ) -> None:
-        """Ends links for a reason on the controller's side, which is no change of the nodes' connectivity."""
+        """Closes links for a controller-side reason, without changing the nodes' connectivity modes.
+
+        Args:
+            reason: The reason code sent to the agents.
+            history_reason: The reason code stored with each link.
+            message: The explanation sent to the agents.
+            predicate: Selects the links to close.
+        """
         for link in self:
-            if concerned(link):
-                link.end(reason, why, message, is_transition=False)
+            if predicate(link):
+                link.end(reason, history_reason, message, is_transition=False)

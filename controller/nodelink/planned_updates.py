@@ -1,4 +1,4 @@
-"""Notes the updates that nodes are sent, so that their attestation accepts what these change.
+"""Records the updates that are sent to nodes, so that attestation accepts the resulting measurement changes.
 
 The rules are in `controller/fleet/attestation/baseline.py`.
 """
@@ -24,7 +24,7 @@ from souverix.v1 import attestation_pb2
 
 
 class PlannedApply(NamedTuple):
-    """What a node will be sent."""
+    """A configuration that is about to be sent to a node."""
 
     domain: str
     node: str
@@ -34,15 +34,19 @@ class PlannedApply(NamedTuple):
 async def record_planned_updates(
     journal: Journal, facts: Facts, desired: DesiredStates, applies: Iterable[PlannedApply]
 ) -> None:
-    """Notes the updates that may change pinned measurements. Returns once this is durable, so that the nodes can be
-    sent them. `desired` is made from the same facts.
+    """Commits the updates that may change pinned measurements. Await this before sending the updates to the nodes.
+
+    `desired` must be built from the same `facts`.
     """
     updates: dict[tuple[str, str], list[Update]] = {}
-    for domain, node, apply in applies:
+    for domain, node, config in applies:
         pinned = resolve_attestation_policy(facts, domain).pinned
-        if pinned and apply.ByteSize():
-            planned = [_limited_to(pinned, e) for e in desired.planned_updates(domain, node, apply)]
-            if _planned(facts, domain, node, planned) is not None:
+        if pinned and config.ByteSize():
+            planned = [
+                _restrict_to_pinned(pinned, candidate)
+                for candidate in desired.planned_updates(domain, node, config)
+            ]
+            if _add_to_baseline(facts, domain, node, planned) is not None:
                 updates[domain, node] = planned
 
     def draft(proposal: Proposal) -> None:
@@ -50,7 +54,7 @@ async def record_planned_updates(
         for (domain, node), planned in updates.items():
             for update in planned:
                 update.send_time.CopyFrom(timestamp(proposal.wall_ms))
-            baseline = _planned(proposal, domain, node, planned)
+            baseline = _add_to_baseline(proposal, domain, node, planned)
             if baseline is not None:
                 key = Key(domain, f"nodes/{node}", ATTESTATION_BASELINE)
                 proposal.write(*key, baseline, principal=principal)
@@ -59,10 +63,10 @@ async def record_planned_updates(
         await commit(journal, draft)
 
 
-def _planned(
+def _add_to_baseline(
     facts: Facts, domain: str, node: str, planned: Iterable[Update]
 ) -> attestation_pb2.AttestationBaseline | None:
-    """Returns the node's baseline with the updates, or None if they are noted already or change nothing."""
+    """Returns the node's baseline with the updates added, or None if adding them changes nothing."""
     subject = f"nodes/{node}"
     before = read_baseline(facts, domain, subject)
     after = reduce(add_planned_update, planned, before)
@@ -77,10 +81,17 @@ def _planned(
     return message
 
 
-def _limited_to(pinned: frozenset[str], update: Update) -> Update:
-    """Returns the update with its measurements in the pinned registers. An artifact cannot state a configuration."""
-    stated = pinned - {CONFIGURATION}
-    registers = [each for each in update.measurements.registers if each.register in stated]
+def _restrict_to_pinned(pinned: frozenset[str], update: Update) -> Update:
+    """Restricts an update's measurements to the pinned PCRs, in place, and returns the update.
+
+    The configuration measurement is always derived from the configuration hash; an artifact cannot declare it.
+    """
+    declarable = pinned - {CONFIGURATION}
+    registers = [
+        measurement
+        for measurement in update.measurements.registers
+        if measurement.register in declarable
+    ]
     if CONFIGURATION in pinned and (update.config_hash or update.is_removal):
         registers.append(
             attestation_pb2.RegisterValue(register=CONFIGURATION, value=update.config_hash)

@@ -1,4 +1,4 @@
-"""Progress records of returning nodes: the current returns, and the last that ended. Times are monotonic seconds."""
+"""Tracks the progress of active and recently finished backlog replays. Times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from controller.nodelink.session_states import FINAL_STATES, SessionState
 
-#: Number of ended returns that are still shown.
-MAX_ENDED = 1000
+#: Number of finished replays to retain.
+MAX_FINISHED_REPLAYS = 1000
 
 
 @dataclass(slots=True)
-class Replay:
-    """The return of one node."""
+class ReplayStatus:
+    """The progress of one node's backlog replay."""
 
     node: str
     domain: str
@@ -34,31 +34,31 @@ class Replay:
         return max(self.staged, self.applied)
 
     def rate_per_s(self, now_s: float) -> float | None:
-        """Returns the reports per second since the node's turn began, or None if none has arrived."""
+        """Returns the replay rate in reports per second, or None if no new report has arrived."""
         if self.turn_s is None:
             return None
-        took_s = (self.ended_s if self.ended_s is not None else now_s) - self.turn_s
-        fresh = self.arrived - self.resumed
-        return fresh / took_s if fresh > 0 and took_s > 0 else None
+        elapsed_s = (self.ended_s if self.ended_s is not None else now_s) - self.turn_s
+        new_reports = self.arrived - self.resumed
+        return new_reports / elapsed_s if new_reports > 0 and elapsed_s > 0 else None
 
 
-class Replays:
-    """The returns of all nodes."""
+class ReplayTracker:
+    """The latest replay of each node."""
 
     def __init__(self) -> None:
-        self._by_node: dict[str, Replay] = {}
+        self._by_node: dict[str, ReplayStatus] = {}
         self._ended: dict[str, None] = {}
 
-    def __iter__(self) -> Iterator[Replay]:
+    def __iter__(self) -> Iterator[ReplayStatus]:
         return iter(list(self._by_node.values()))
 
-    def add(self, replay: Replay) -> None:
-        """Adds the record of a node that came with a backlog."""
+    def add(self, replay: ReplayStatus) -> None:
+        """Starts tracking the replay of a node that has connected with a backlog."""
         self._by_node[replay.node] = replay
         self._ended.pop(replay.node, None)
 
-    def move(self, replay: Replay, state: SessionState, now_s: float) -> None:
-        """Notes the new state of a session. Does nothing if the record has already ended."""
+    def move(self, replay: ReplayStatus, state: SessionState, now_s: float) -> None:
+        """Updates a replay's session state, unless the replay has already finished."""
         if replay.ended_s is not None:
             return
         replay.state = state
@@ -66,11 +66,11 @@ class Replays:
             replay.ended_s = now_s
             if self._by_node.get(replay.node) is replay:
                 self._ended[replay.node] = None
-                while len(self._ended) > MAX_ENDED:
+                while len(self._ended) > MAX_FINISHED_REPLAYS:
                     oldest = next(iter(self._ended))
                     del self._ended[oldest], self._by_node[oldest]
 
     def clear(self) -> None:
-        """Drops all records. The next leadership starts again."""
+        """Drops all progress records. Called when a new leadership term starts."""
         self._by_node.clear()
         self._ended.clear()

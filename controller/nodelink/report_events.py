@@ -1,7 +1,8 @@
-"""Checks the content of reports, and writes them as events within the budget of their node.
+"""Validates node reports and writes them as events, subject to the node's budget.
 
-Live, replayed and deposited reports all pass here. A report that is not written is counted. The event with the counts
-has the report's number, so the acknowledgement is as durable as any other.
+This module handles live, replayed and relay-buffered reports. A report that is invalid or over budget is dropped and
+counted. The event that stores the counters carries the report's sequence number, so the acknowledgement of a dropped
+report is durable too.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import NamedTuple
 from controller.fleet.facts import Facts, home_of, set_time
 from controller.fleet.supply.hardware import keep_first_hardware
 from controller.fleet.twin.node import DROPS_MATTER_S
-from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, Budgets
+from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, NodeBudgets
 from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, INVENTORY, LOCAL_EVENT
 from federation.events.codec import ASPECTS
@@ -24,49 +25,52 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUES
 from souverix.v1 import observation_pb2
 
-#: Least time between two events with the counts of a node. Reports wait meanwhile, or the counts would fill the logs.
+#: Minimum interval between writes of a node's drop counters, so that they cannot flood the log. Reports that must be
+#: counted wait in the meantime.
 COUNT_INTERVAL_S = 5.0
 
 
 class NodeMoved(Exception):
-    """The node now lives in another domain. Its link ends."""
+    """Raised when a node has moved to another domain. The node's link is closed."""
 
 
 class CheckedReport(NamedTuple):
-    """A report whose content was checked."""
+    """A report and its validation result."""
 
     report: nodelink_pb2.Report
     size_bytes: int
     aspect: Aspect
-    #: It had invalid values, which are removed now.
+    #: True if invalid values were removed from the report.
     is_repaired: bool
-    #: It is an event beyond the limits of events.
+    #: True if the report is a local event that exceeds the size limits.
     is_invalid: bool
 
 
-class Drafted(NamedTuple):
-    """How many of the reports can be acknowledged, and the seconds until the next one can be tried again."""
+class ReportDraftResult(NamedTuple):
+    """The number of reports that can be acknowledged, and the delay before retrying the next report."""
 
     reports: int
     wait_s: float = 0.0
 
 
-def checked(report: nodelink_pb2.Report) -> CheckedReport:
-    """Checks the content of a report that has a body, and removes its invalid values."""
+def sanitize_report(report: nodelink_pb2.Report) -> CheckedReport:
+    """Validates a report and removes invalid values in place. The report must have a body."""
     aspect = ASPECTS[str(report.WhichOneof("body"))]
     is_repaired = remove_invalid(getattr(report, aspect))
     is_invalid = aspect == LOCAL_EVENT and not _is_within_limits(report.local_event)
     return CheckedReport(report, report.ByteSize(), aspect, is_repaired, is_invalid)
 
 
-def newest_values(reports: Iterable[CheckedReport]) -> set[int]:
-    """Returns the numbers of the last state and the last inventory among reports."""
-    last = {each.aspect: each.report.sequence for each in reports if each.aspect != LOCAL_EVENT}
-    return set(last.values())
+def latest_snapshot_sequences(reports: Iterable[CheckedReport]) -> set[int]:
+    """Returns the sequence numbers of the latest state report and the latest inventory report."""
+    latest_by_aspect = {
+        entry.aspect: entry.report.sequence for entry in reports if entry.aspect != LOCAL_EVENT
+    }
+    return set(latest_by_aspect.values())
 
 
 class Reporter(NamedTuple):
-    """The agent from which reports come: its node, the node's domain, and the id of its state directory."""
+    """Identifies the agent that sent a report. `source` is the ID of the agent's state directory."""
 
     domain: str
     node: str
@@ -75,60 +79,72 @@ class Reporter(NamedTuple):
 
 def draft_reports(
     proposal: Proposal,
-    budgets: Budgets,
+    budgets: NodeBudgets,
     reporter: Reporter,
     reports: Sequence[CheckedReport],
     newest: Container[int],
-) -> Drafted:
-    """Writes or counts the reports that are not written yet, in order. Raises `NodeMoved`.
+) -> ReportDraftResult:
+    """Adds new reports to a proposal, in order. Invalid and over-budget reports are dropped and counted.
 
-    Stops at a report that must wait, or for which the submission has no room.
-    The reports with the numbers `newest` wait for the budget, or an old state would be shown as the present one.
+    Stops at the first report that is throttled or does not fit in the submission.
+
+    Args:
+        proposal: The proposal to write to.
+        budgets: The per-node byte budgets.
+        reporter: The agent that sent the reports.
+        reports: The reports, in sequence order. Reports that were already written are skipped.
+        newest: Sequence numbers of the latest state and inventory. These reports wait for budget instead of being
+            dropped, so that stale state is not shown as current.
+
+    Raises:
+        NodeMoved: If the node is no longer in the reporter's domain.
     """
     domain, node, source = reporter
     subject, now_ms = f"nodes/{node}", proposal.wall_ms
     home = home_of(proposal, subject)
     if home is None or home.domain != domain:
-        raise NodeMoved(f"{node} left domain {domain}")
-    highest = highest_report(proposal, *reporter)
+        raise NodeMoved(f"node {node} is no longer in domain {domain}")
+    last_committed = last_report_sequence(proposal, *reporter)
     account = budgets.for_reports(proposal, domain, node, now_ms)
-    counts = _Counts(proposal, Key(domain, subject, DROPPED_REPORTS))
-    drafted, written_bytes = Drafted(len(reports)), 0
-    for at, each in enumerate(reports):
-        number = each.report.sequence
-        if number <= highest:
+    counts = _DropCounters(proposal, Key(domain, subject, DROPPED_REPORTS))
+    result, written_bytes = ReportDraftResult(len(reports)), 0
+    for index, entry in enumerate(reports):
+        sequence = entry.report.sequence
+        if sequence <= last_committed:
             continue
-        is_over = account.wait_s > 0
-        is_dropped = is_over or each.is_invalid
-        if not is_dropped and written_bytes + each.size_bytes > MAX_SUBMISSION_BYTES:
-            drafted = Drafted(at)
+        is_over_budget = account.wait_s > 0
+        is_dropped = is_over_budget or entry.is_invalid
+        if not is_dropped and written_bytes + entry.size_bytes > MAX_SUBMISSION_BYTES:
+            result = ReportDraftResult(index)
             break
-        if is_over and number in newest:
-            drafted = Drafted(at, min(account.wait_s, COUNT_INTERVAL_S))
+        if is_over_budget and sequence in newest:
+            result = ReportDraftResult(index, min(account.wait_s, COUNT_INTERVAL_S))
             break
-        if (is_dropped or each.is_repaired) and not counts.add(each, is_over):
-            drafted = Drafted(at, counts.wait_s)
+        if (is_dropped or entry.is_repaired) and not counts.add(entry, is_over_budget):
+            result = ReportDraftResult(index, counts.wait_s)
             break
         if is_dropped:
             continue
-        written_bytes += each.size_bytes
-        account.charge(each.size_bytes + REPORT_COST_BYTES)
-        if each.aspect == ACTUAL_STATE:
-            set_time(each.report.actual_state.runtime.last_heartbeat_time, now_ms)
-        elif each.aspect == INVENTORY:
-            keep_first_hardware(each.report.inventory, INVENTORY.read(proposal, domain, subject))
-        body, paid_ms = getattr(each.report, each.aspect), math.ceil(account.paid_until_ms)
-        mark = (source, number, max(1, paid_ms))
-        proposal.write(domain, subject, each.aspect, body, principal=f"node:{node}", report=mark)
+        written_bytes += entry.size_bytes
+        account.charge(entry.size_bytes + REPORT_COST_BYTES)
+        if entry.aspect == ACTUAL_STATE:
+            set_time(entry.report.actual_state.runtime.last_heartbeat_time, now_ms)
+        elif entry.aspect == INVENTORY:
+            keep_first_hardware(entry.report.inventory, INVENTORY.read(proposal, domain, subject))
+        body, paid_ms = getattr(entry.report, entry.aspect), math.ceil(account.paid_until_ms)
+        report_marker = (source, sequence, max(1, paid_ms))
+        proposal.write(
+            domain, subject, entry.aspect, body, principal=f"node:{node}", report=report_marker
+        )
     counts.write(source)
-    return drafted
+    return result
 
 
-def highest_report(facts: Facts, domain: str, node: str, source: str) -> int:
-    """Returns the highest number of this source's reports among the node's facts, or 0 if there is none.
+def last_report_sequence(facts: Facts, domain: str, node: str, source: str) -> int:
+    """Returns the sequence number of the node's last recorded report from `source`, or 0 if there is none.
 
-    Each report replaces a whole value, and reports are written in order. So the last one is always among the current
-    values.
+    `source` is the ID of the agent's state directory. Reports are written in order and each replaces a whole value, so
+    the last report is always among the node's current values.
     """
     highest = 0
     for aspect in (*REPORTED_ASPECTS, DROPPED_REPORTS):
@@ -139,14 +155,14 @@ def highest_report(facts: Facts, domain: str, node: str, source: str) -> int:
     return highest
 
 
-class _Counts:
-    """The counts of one node in one proposal."""
+class _DropCounters:
+    """Accumulates a node's counts of dropped and repaired reports within one proposal."""
 
     def __init__(self, proposal: Proposal, key: Key[observation_pb2.DroppedReports]) -> None:
         self._proposal, self._key = proposal, key
         self._counts = key.read(proposal) or observation_pb2.DroppedReports()
         self._age_s = abs(proposal.wall_ms - self._counts.last_time.ToMilliseconds()) / 1000
-        #: Number of the last report that was counted in this proposal. 0: none.
+        #: Sequence number of the last report counted in this proposal, or 0 if there is none.
         self._last = 0
 
     @property
@@ -154,17 +170,17 @@ class _Counts:
         """Seconds until the counts may be written again."""
         return max(0.0, COUNT_INTERVAL_S - self._age_s)
 
-    def add(self, each: CheckedReport, is_over: bool) -> bool:
-        """Counts a report. Returns False if it must wait."""
+    def add(self, entry: CheckedReport, is_over_budget: bool) -> bool:
+        """Counts a report. Returns False, without counting it, if the counters were written too recently."""
         if self.wait_s:
             return False
         if not self._last and self._age_s >= DROPS_MATTER_S:
             self._counts.Clear()
             set_time(self._counts.first_time, self._proposal.wall_ms)
-        self._last = each.report.sequence
-        if each.is_invalid:
+        self._last = entry.report.sequence
+        if entry.is_invalid:
             self._counts.invalid += 1
-        elif is_over:
+        elif is_over_budget:
             self._counts.over_budget += 1
         else:
             self._counts.repaired += 1
@@ -175,12 +191,17 @@ class _Counts:
         if self._last:
             set_time(self._counts.last_time, self._proposal.wall_ms)
             principal = f"controller:{self._proposal.identity.controller}"
-            mark = (source, self._last, 0)
-            self._proposal.write(*self._key, self._counts, principal=principal, report=mark)
+            report_marker = (source, self._last, 0)
+            self._proposal.write(
+                *self._key, self._counts, principal=principal, report=report_marker
+            )
 
 
 def _is_within_limits(event: observation_pb2.LocalEvent) -> bool:
-    """Checks only lengths: which characters are printable depends on the version of Python."""
+    """Returns whether a local event is within the size limits.
+
+    Characters are not validated, because the set of printable characters depends on the Python version.
+    """
     return (
         len(event.text) <= MAX_TEXT
         and len(event.values) <= MAX_VALUES

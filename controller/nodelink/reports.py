@@ -1,11 +1,13 @@
-"""Turns the reports of one link into events, exactly once, and acknowledges them.
+"""Commits a link's reports as events, exactly once, and acknowledges them.
 
-Exactly once rests on two things. A link's reports are committed in the order of their gapless numbers. And each commit
-looks up the highest report number among the node's facts. So a repeated report (after a lost acknowledgement, over
-another link, or to another leader) is acknowledged but not written again.
+Invariant: an agent's reports are committed in sequence order without gaps, and every commit skips the reports up to the
+highest sequence number in the node's records.
 
-The reports of all links share commits (decision 112). Each link still makes its own request to the journal, so one
-node's fault fails no other's reports.
+For example, suppose that reports 7 and 8 are committed, but the acknowledgement is lost. If reports 7 to 9 then arrive
+over another link or at another leader, only report 9 is written, and all three are acknowledged.
+
+Reports from all links are batched into shared commits, because a commit costs far more than a report. Each link still
+submits its own request to the journal, so an error for one node does not affect other nodes.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ from functools import partial
 from itertools import takewhile
 
 from controller.eventlog.archive.archived_log import LogStorage
-from controller.nodelink.budgets import Budgets
+from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.link import Link
 from controller.nodelink.report_events import (
     CheckedReport,
     Reporter,
-    checked,
     draft_reports,
-    newest_values,
+    latest_snapshot_sequences,
+    sanitize_report,
 )
 from controller.replica.blobs import (
     DIGEST_PATTERN,
@@ -49,43 +51,43 @@ from souverix.v1 import observation_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Reports that one link may have in flight. Agents keep at most 64; more than twice that is a protocol error.
+#: Maximum number of in-flight reports per link. Agents send at most 64; exceeding twice that is a protocol error.
 MAX_REPORTS_IN_FLIGHT = 128
 
-#: Largest report. The event that holds it needs some bytes more and must stay within its own limit.
+#: Maximum report size. Leaves space for the other fields of the event that contains the report.
 MAX_REPORT_BYTES = MAX_EVENT_BYTES - 4 * 1024
 
-#: Chunks requested at a time, and chunks of one report. Agents accept this many in one request; it is 256 MiB.
-MAX_CHUNKS_WANTED = 1024
+#: Maximum number of chunks per request and per report (256 MiB in total). Matches the agent's request limit.
+MAX_REQUESTED_CHUNKS = 1024
 
-#: Delay before a chunk is requested again after the store had no room for it. The agent must send it once more.
-ASK_AGAIN_S = 5.0
+#: Delay before requesting a chunk again after the blob store was full.
+CHUNK_RETRY_S = 5.0
 
-#: Longest wait of a report for others that share its commit. A commit costs more than several reports do.
+#: Maximum time that a report is delayed to batch it with other reports in one commit.
 COMMIT_INTERVAL_S = 0.25
 
-#: The same for a backlog. It is shorter, because the node is locked meanwhile, and holds a replay slot.
+#: Batching delay for replayed reports. It is shorter because the node is locked and holds a replay slot.
 REPLAY_DELAY_S = 0.05
 
-#: Commits that are not delayed after a quiet time: enough for the reports of a few nodes that start or are updated.
+#: Number of commits that skip the batching delay after an idle period. Enough for a few nodes to start or update.
 COMMITS_BURST = 8
 
-#: Reports that are committed without further delay. It is an agent's window, so no agent is slowed down. And their
-#: commit is short enough not to hold up other writes.
+#: Batch size that triggers an immediate commit. It equals an agent's send window, so batching never stalls an agent,
+#: and the commit stays small enough not to delay other writes.
 REPORTS_PER_COMMIT = 64
 
-#: How long an agent that says goodbye is kept for the commit of its last reports. It waits two seconds itself.
+#: Timeout for committing an agent's last reports after its goodbye. The agent waits for two seconds.
 LAST_COMMIT_TIMEOUT_S = 1.0
 
 
-class ProtocolBroken(Exception):
-    """The agent violates the protocol. Its link ends."""
+class LinkProtocolError(Exception):
+    """Raised when an agent or relay violates the protocol. Its link is closed."""
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingReport:
     checked: CheckedReport
-    #: Chunks that the node's domain has not sent yet. None: not looked up yet.
+    #: Digests of the chunks that the node's domain has not uploaded yet, or None before they are looked up.
     missing: set[str] | None
 
 
@@ -95,31 +97,38 @@ def report_pacer() -> Pacer:
 
 
 class ReportIntake:
-    """The reports of one link. `durable` is called with the number of newly durable reports.
+    """Queues, commits and acknowledges the reports of one link.
 
-    `storage` returns the disk usage of the log. Without room, reports wait.
+    Args:
+        link: The link that the reports arrive on.
+        last_committed: The sequence number of the agent's last committed report.
+        blobs: The store for the chunks that reports reference.
+        budgets: The per-node byte budgets.
+        pacer: Batches commits across links.
+        on_commit: Called with the number of newly committed reports.
+        storage: Returns the event log's disk usage. Reports wait while the log is out of space.
     """
 
     def __init__(
         self,
         link: Link,
-        highest: int,
+        last_committed: int,
         blobs: BlobStore,
-        budgets: Budgets,
+        budgets: NodeBudgets,
         pacer: Pacer,
-        durable: Callable[[int], None],
+        on_commit: Callable[[int], None],
         storage: Callable[[], LogStorage | None],
     ) -> None:
         self._storage = storage
-        self._durable = durable
+        self._durable = on_commit
         self._link = link
         self._budgets = budgets
         self._pacer = pacer
         self._blobs = blobs
-        self._offered = highest
-        self._waiting: deque[_Waiting] = deque()
+        self._offered = last_committed
+        self._waiting: deque[_PendingReport] = deque()
         self._requested: set[str] = set()
-        #: The chunks of `_requested` for which the store or the node's budget had no room.
+        #: Requested chunks that were deferred because the blob store was full or the node was over budget.
         self._refused: dict[str, None] = {}
         self._unpaced_until_s = -math.inf
         self._wake = asyncio.Event()
@@ -127,23 +136,24 @@ class ReportIntake:
 
     @property
     def highest(self) -> int:
-        """Number of the last accepted report."""
+        """The sequence number of the last accepted report."""
         return self._offered
 
     def offer(self, report: nodelink_pb2.Report, max_delay_s: float = math.inf) -> None:
-        """Queues the next report. It waits for others to share a commit, but at most `max_delay_s`.
+        """Queues the next report. Batching delays its commit by at most `max_delay_s`.
 
-        Raises `ProtocolBroken` if its number or its contents are wrong.
+        Raises:
+            ProtocolBroken: If the report is invalid or out of sequence, or too many reports are in flight.
         """
         if report.sequence != self._offered + 1:
-            raise ProtocolBroken(
-                f"report {report.sequence} came where {self._offered + 1} was expected"
+            raise LinkProtocolError(
+                f"report is out of sequence: expected {self._offered + 1}, got {report.sequence}"
             )
         body = check_report(report, report.ByteSize())
         if len(self._waiting) >= MAX_REPORTS_IN_FLIGHT:
-            raise ProtocolBroken(f"more than {MAX_REPORTS_IN_FLIGHT} reports are in flight")
-        names_chunks = body == "inventory" and bool(chunks_of(report.inventory))
-        self._waiting.append(_Waiting(checked(report), None if names_chunks else set()))
+            raise LinkProtocolError(f"too many reports in flight (limit {MAX_REPORTS_IN_FLIGHT})")
+        has_chunks = body == "inventory" and bool(inventory_chunk_digests(report.inventory))
+        self._waiting.append(_PendingReport(sanitize_report(report), None if has_chunks else set()))
         self._offered += 1
         if time.monotonic() < self._unpaced_until_s:
             self._wake.set()
@@ -151,23 +161,30 @@ class ReportIntake:
             self._pacer.add(self._wake, max_delay_s)
 
     def flush(self) -> None:
-        """Commits the waiting reports without delay, and those that follow closely.
+        """Skips the batching delay for queued reports and for reports that arrive shortly afterwards.
 
-        So a result is not recorded long before the reports of its action. An agent sends it before or after them.
+        This keeps a command result from being recorded long before the reports that the command caused. The agent may
+        send those reports before or after the result.
         """
         self._unpaced_until_s = time.monotonic() + COMMIT_INTERVAL_S
         if self._waiting:
             self._wake.set()
 
     async def finish(self) -> None:
-        """Commits the last reports of an agent that stops. If this takes long, they wait for its next link."""
+        """Commits the last reports of an agent that is stopping. On timeout, the agent resends them when it
+        reconnects.
+        """
         self.flush()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LAST_COMMIT_TIMEOUT_S):
                 await self._all_durable()
 
     async def replay(self, reports: Iterable[bytes]) -> None:
-        """Returns when the reports of a backlog are durable. `run` must be running. Raises `ProtocolBroken`."""
+        """Queues a backlog and waits until it is committed. `run` must be active.
+
+        Raises:
+            ProtocolBroken: If a report is invalid or out of sequence.
+        """
         for raw in reports:
             if len(self._waiting) >= MAX_REPORTS_IN_FLIGHT:
                 await self._all_durable()
@@ -180,31 +197,39 @@ class ReportIntake:
             await self._committed.wait()
 
     async def take_chunk(self, chunk: nodelink_pb2.ValueChunk) -> None:
-        """Stores a requested chunk and ignores any other. Raises `InvalidChunk`.
+        """Stores a requested chunk. Unsolicited chunks are ignored.
 
-        If the store or the node's budget has no room, the chunk is requested again later, and its reports wait.
+        If the blob store is full or the node is over budget, the chunk is requested again later.
+
+        Raises:
+            InvalidChunk: If the chunk is corrupt or too large.
         """
         if chunk.digest not in self._requested:
             return
-        at = self._link.domain, self._link.node
-        if wait_s := self._budgets.upload_wait_s(*at):
-            self._postpone(chunk.digest, "the node has used up its budget", wait_s)
+        budget_key = self._link.domain, self._link.node
+        if wait_s := self._budgets.upload_wait_s(*budget_key):
+            self._postpone(chunk.digest, "the node has exceeded its upload budget", wait_s)
             return
         data = _decompress(chunk) if chunk.is_zlib else chunk.data
         try:
             await self._blobs.put(chunk.digest, data, self._link.domain)
         except StoreFull as error:
-            self._postpone(chunk.digest, str(error), ASK_AGAIN_S)
+            self._postpone(chunk.digest, str(error), CHUNK_RETRY_S)
             return
-        self._budgets.charge_upload(*at, len(data))
+        self._budgets.charge_upload(*budget_key, len(data))
         self._requested.discard(chunk.digest)
-        for waiting in self._waiting:
-            if waiting.missing:
-                waiting.missing.discard(chunk.digest)
+        for pending in self._waiting:
+            if pending.missing:
+                pending.missing.discard(chunk.digest)
         self._wake.set()
 
     async def run(self, journal: Journal) -> None:
-        """Commits and acknowledges reports until cancelled. Raises `NodeMoved`, `OSError`."""
+        """Commits and acknowledges reports until cancelled.
+
+        Raises:
+            NodeMoved: If the node has moved to another domain.
+            OSError: If the blob store cannot be read.
+        """
         reporter = Reporter(self._link.domain, self._link.node, self._link.source)
         draft = partial(draft_reports, budgets=self._budgets, reporter=reporter)
         while True:
@@ -214,15 +239,15 @@ class ReportIntake:
             batch = self._ready()
             if not batch:
                 continue
-            if any(each.report.inventory.blobs for each in batch):
+            if any(entry.report.inventory.blobs for entry in batch):
                 await self._blobs.additions.copied()
             await wait_for_log_space(self._storage)
-            newest = newest_values(waiting.checked for waiting in self._waiting)
-            drafted = await commit(journal, partial(draft, reports=batch, newest=newest))
-            if drafted.reports:
-                self._acknowledge(batch[: drafted.reports])
-            if drafted.reports < len(batch):
-                await asyncio.sleep(drafted.wait_s)
+            newest = latest_snapshot_sequences(pending.checked for pending in self._waiting)
+            result = await commit(journal, partial(draft, reports=batch, newest=newest))
+            if result.reports:
+                self._acknowledge(batch[: result.reports])
+            if result.reports < len(batch):
+                await asyncio.sleep(result.wait_s)
                 self._wake.set()
 
     def _acknowledge(self, reports: list[CheckedReport]) -> None:
@@ -234,64 +259,66 @@ class ReportIntake:
         self._committed.set()
 
     async def _look_up_chunks(self) -> None:
-        """Requests the missing chunks of waiting reports, up to `MAX_CHUNKS_WANTED`."""
-        for waiting in list(self._waiting):
-            if waiting.missing is not None:
+        """Requests the missing chunks of waiting reports, up to `MAX_REQUESTED_CHUNKS`."""
+        for pending in list(self._waiting):
+            if pending.missing is not None:
                 continue
-            digests = chunks_of(waiting.checked.report.inventory)
-            if len(self._requested) + len(digests) > MAX_CHUNKS_WANTED and self._requested:
+            digests = inventory_chunk_digests(pending.checked.report.inventory)
+            if len(self._requested) + len(digests) > MAX_REQUESTED_CHUNKS and self._requested:
                 return
-            lacking = await self._blobs.missing_for_owners(
+            missing_chunks = await self._blobs.missing_for_owners(
                 ContentClaim(self._link.domain, d) for d in digests
             )
-            missing = [each.digest for each in lacking]
-            waiting.missing = set(missing)
-            fresh = [digest for digest in missing if digest not in self._requested]
-            if fresh:
-                self._requested.update(fresh)
-                self._request(fresh)
+            missing = [chunk.digest for chunk in missing_chunks]
+            pending.missing = set(missing)
+            new_digests = [digest for digest in missing if digest not in self._requested]
+            if new_digests:
+                self._requested.update(new_digests)
+                self._request(new_digests)
 
     def _postpone(self, digest: str, cause: str, wait_s: float) -> None:
         if not self._refused:
             fields = {"node": self._link.node, "error": cause}
-            _log.warning("blob upload postponed: no space or budget", extra=fields)
-            asyncio.get_running_loop().call_later(max(wait_s, ASK_AGAIN_S), self._request_again)
+            _log.warning(
+                "blob upload postponed: store is full or node is over budget", extra=fields
+            )
+            asyncio.get_running_loop().call_later(max(wait_s, CHUNK_RETRY_S), self._request_again)
         self._refused[digest] = None
 
     def _request_again(self) -> None:
-        refused, self._refused = self._refused, {}
-        self._request(list(refused))
+        deferred, self._refused = self._refused, {}
+        self._request(list(deferred))
 
     def _request(self, digests: list[str]) -> None:
         want = nodelink_pb2.WantValues(digests=digests)
         self._link.send(nodelink_pb2.ConnectResponse(want_values=want))
 
     def _ready(self) -> list[CheckedReport]:
-        """Returns the next reports whose chunks are all here."""
-        ready = takewhile(lambda waiting: waiting.missing == set(), self._waiting)
-        return [waiting.checked for waiting in ready]
+        """Returns the reports at the head of the queue that have no missing chunks."""
+        ready = takewhile(lambda pending: pending.missing == set(), self._waiting)
+        return [pending.checked for pending in ready]
 
 
-def chunks_of(inventory: observation_pb2.Inventory) -> list[str]:
-    """Returns the digests of all chunks that an inventory names."""
-    found: dict[str, None] = {}
-    for value in inventory.blobs:
-        if value.chunks:
-            found.update((chunk.digest, None) for chunk in value.chunks)
-        elif value.size_bytes:
-            found[value.digest] = None
-    return list(found)
+def inventory_chunk_digests(inventory: observation_pb2.Inventory) -> list[str]:
+    """Returns the distinct digests of all chunks that an inventory references."""
+    digests: dict[str, None] = {}
+    for blob in inventory.blobs:
+        if blob.chunks:
+            digests.update((chunk.digest, None) for chunk in blob.chunks)
+        elif blob.size_bytes:
+            digests[blob.digest] = None
+    return list(digests)
 
 
-def check_report(report: nodelink_pb2.Report, size: int) -> str:
-    """Returns the aspect that a report writes. `size` is in bytes. Raises `ProtocolBroken` if it cannot be written."""
+def check_report(report: nodelink_pb2.Report, size_bytes: int) -> str:
+    """Returns the name of the aspect that a report writes. Raises `LinkProtocolError` if the report is invalid."""
     body = report.WhichOneof("body")
     if body is None:
-        raise ProtocolBroken(f"report {report.sequence} has no content that this version knows")
-    if size > MAX_REPORT_BYTES:
-        raise ProtocolBroken(
-            f"report {report.sequence} is {size} bytes; at most {MAX_REPORT_BYTES} are allowed: keep blobs "
-            "outside (content-addressed)"
+        raise LinkProtocolError(f"report {report.sequence} is empty or has an unsupported type")
+    if size_bytes > MAX_REPORT_BYTES:
+        raise LinkProtocolError(
+            f"report {report.sequence} is too large: {size_bytes} bytes (limit {MAX_REPORT_BYTES}); send "
+            "large values as content-addressed blobs"
         )
     if body == "inventory":
         _check_chunks(report)
@@ -299,19 +326,21 @@ def check_report(report: nodelink_pb2.Report, size: int) -> str:
 
 
 def _check_chunks(report: nodelink_pb2.Report) -> None:
-    digests = chunks_of(report.inventory)
-    if len(digests) > MAX_CHUNKS_WANTED:
-        raise ProtocolBroken(
-            f"report {report.sequence} names {len(digests)} chunks; at most {MAX_CHUNKS_WANTED} are allowed"
+    digests = inventory_chunk_digests(report.inventory)
+    if len(digests) > MAX_REQUESTED_CHUNKS:
+        raise LinkProtocolError(
+            f"report {report.sequence} references too many chunks: {len(digests)} (limit {MAX_REQUESTED_CHUNKS})"
         )
     for digest in digests:
         if not DIGEST_PATTERN.fullmatch(digest):
-            raise ProtocolBroken(f"report {report.sequence} names {digest[:80]!r} as a digest")
+            raise LinkProtocolError(
+                f"report {report.sequence} contains an invalid digest {digest[:80]!r}"
+            )
 
 
 def _decompress(chunk: nodelink_pb2.ValueChunk) -> bytes:
-    """Stops after one byte more than the store takes, so that the store refuses a chunk that is too large."""
+    """Decompresses a chunk. Output is capped at one byte over the limit, so the store rejects oversized chunks."""
     try:
         return zlib.decompressobj().decompress(chunk.data, MAX_CHUNK_BYTES + 1)
     except zlib.error as error:
-        raise InvalidChunk(f"chunk {chunk.digest} cannot be decompressed: {error}") from error
+        raise InvalidChunk(f"failed to decompress chunk {chunk.digest}: {error}") from error

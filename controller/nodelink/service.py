@@ -1,4 +1,4 @@
-"""The gRPC service `NodeLinkService`: the agents' streams under one leadership. `agent_session.py` serves one."""
+"""The `NodeLinkService` gRPC service. Each agent stream is handled by an `AgentSession`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.session.agent_session import AgentSession
-from controller.nodelink.session_states import SessionState, Step
+from controller.nodelink.session_states import SessionState, SessionTrigger
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -28,7 +28,7 @@ Response = nodelink_pb2.ConnectResponse
 
 
 class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
-    """Serves `Connect`. Streams exist only while `run` runs."""
+    """Serves agent streams while `run` is active."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         blobs: BlobStore,
         authenticator: CertificateAuthenticator | None = None,
     ) -> None:
-        """With `authenticator`, an agent's key must be bound to the node's certificate."""
+        """Creates the service. If `authenticator` is set, every agent key must be bound to its node certificate."""
         self._replica = replica
         self.link_manager = LinkManager(replica, blobs, authenticator)
         self.links = self.link_manager.links
@@ -47,7 +47,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             )
 
     async def run(self, journal: Journal) -> None:
-        """Serves agents until the leadership ends, then ends all links."""
+        """Serves agents until the leadership term ends, and then closes all links."""
         link_manager = self.link_manager
         link_manager.reset()
         link_manager.journal = journal
@@ -65,10 +65,10 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self.links.end_all(nodelink_pb2.LINK_END_NOT_LEADER, "leader_lost", NOT_LEADER_MESSAGE)
 
     def stop(self) -> None:
-        """Ends all links because the process stops."""
+        """Closes all links for process shutdown."""
         self.link_manager.journal = None
         self.links.end_all(
-            nodelink_pb2.LINK_END_SHUTDOWN, "controller_stopped", "the controller's process stops"
+            nodelink_pb2.LINK_END_SHUTDOWN, "controller_stopped", "the controller is shutting down"
         )
 
     async def Connect(  # noqa: N802 the method's name in the contract
@@ -80,7 +80,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         async for frame in session.frames():
             yield frame
 
-    # All links.
+    # Link maintenance.
 
     async def _sweep(self, journal: Journal) -> None:
         while True:
@@ -93,22 +93,22 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             await asyncio.sleep(self._replica.config.agents.heartbeat_interval_s)
 
     def _end_expired(self) -> None:
-        """Ends the links of nodes whose certificate has expired, if their stream does not end with it anyway."""
+        """Closes relayed links whose node certificate has expired. Direct links are closed along with their RPC."""
         authenticator = self.link_manager.authenticator
         if authenticator is None:
             return
         for link in self.links:
             if link.relayed_certificate and authenticator.has_expired(link.relayed_certificate):
-                _end_for_certificate(link, "it has ended")
+                _close_for_invalid_certificate(link, "the certificate has expired")
 
     def _recheck_relayed_certificate(self, link: Link) -> None:
-        """Ends a relayed link if the node's certificate is no longer accepted. A direct link ends with its call."""
+        """Closes a relayed link if its node certificate is no longer valid. Direct links close along with their RPC."""
         authenticator, client = self.link_manager.authenticator, link.relayed_certificate
         if authenticator and client and (cause := authenticator.refusal_reason(client)):
-            _end_for_certificate(link, cause)
+            _close_for_invalid_certificate(link, cause)
 
     def _on_commit(self, applied: Applied) -> None:
-        """Ends the links of nodes that a commit moved, deleted, bound to other keys or gave to another controller."""
+        """Closes the links of nodes that a commit has moved, deleted, re-keyed or assigned to another controller."""
         for binding in applied.of(TPM_BINDING):
             if (link := self.links.get(binding.subject.partition("/")[2])) is not None:
                 self._recheck_relayed_certificate(link)
@@ -117,7 +117,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self.links.end_all(
                 nodelink_pb2.LINK_END_MOVED,
                 "moved",
-                "another controller delivers to the node's domain now",
+                "the node's domain is now served by another controller",
                 lambda link: (
                     delivering_controller(table, link.domain) != self.link_manager.controller
                 ),
@@ -141,23 +141,27 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 or home.domain != link.domain
                 or home.epoch != link.fence.placement_epoch
             ):
-                where = home.domain if home else "nowhere"
-                link.end(nodelink_pb2.LINK_END_MOVED, "moved", f"{link.node} lives in {where} now")
+                new_domain = home.domain if home else "nowhere"
+                link.end(
+                    nodelink_pb2.LINK_END_MOVED,
+                    "moved",
+                    f"node {link.node} has moved to domain {new_domain}",
+                )
             elif not exists(self._replica.state, home.domain, key.subject):
-                message = f"{link.node} was deleted"
+                message = f"node {link.node} was deleted"
                 link.end(nodelink_pb2.LINK_END_UNKNOWN_NODE, "deleted", message)
 
     def _on_lifecycle_change(self, link: Link) -> None:
-        """Ends the link of a node that is no longer isolated, so that the node reconnects and replays its backlog."""
+        """Closes the link of a node released from quarantine, so that the node reconnects and replays its backlog."""
         session = link.session
         if session.state is not SessionState.QUARANTINED:
             return
         if not is_isolated(self._replica.state, link.domain, link.node):
-            session.move(Step.RELEASED)
-            message = f"{link.node} was released: reconnect"
+            session.move(SessionTrigger.RELEASED)
+            message = f"node {link.node} was released from quarantine and must reconnect"
             link.end(nodelink_pb2.LINK_END_RELEASED, "released", message, is_transition=False)
 
 
-def _end_for_certificate(link: Link, cause: str) -> None:
-    message = f"the certificate that vouched for {link.node}'s key is no longer valid: {cause}"
+def _close_for_invalid_certificate(link: Link, cause: str) -> None:
+    message = f"the certificate of node {link.node} is no longer valid: {cause}"
     link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_ended", message)

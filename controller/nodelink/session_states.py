@@ -27,69 +27,77 @@ class SessionState(enum.IntEnum):
     ENDED = 10
 
 
-class Step(enum.Enum):
-    """The events that move a session."""
+class SessionTrigger(enum.Enum):
+    """The events that change a session's state."""
 
-    CAPACITY_FREE = "there is room for the node now"
-    RATE_LIMITED = "too many nodes reconnect at once"
-    REJECTED = "the agent is not this node's, or not to be served here"
-    PROVED_IN_SYNC = "it proved its identity, and nothing waits at the node"
-    PROVED_BEHIND = "it proved its identity, and a backlog waits at the node"
-    PROVED_ISOLATED = "it proved its identity, and the node is isolated for what it brought back"
+    CAPACITY_FREE = "the controller has capacity for the node"
+    RATE_LIMITED = "too many nodes are reconnecting"
+    REJECTED = "authentication failed, or this controller does not serve the node"
+    PROVED_IN_SYNC = "the agent authenticated and has no backlog"
+    PROVED_BEHIND = "the agent authenticated and has a backlog"
+    PROVED_ISOLATED = "the agent authenticated, but the node is quarantined for a rejected backlog"
     SLOT_GRANTED = "a replay slot is free"
-    CHUNK_STAGED = "a chunk follows the chain"
-    END_VERIFIED = "the last chunk is signed, and all that came leads there"
-    VIOLATION = "what came is not what the agent recorded"
-    MORE_BACKLOG = "this part is in effect; another waits at the node"
-    IN_EFFECT = "all that waited is in effect"
+    CHUNK_STAGED = "a chunk matches the hash chain"
+    END_VERIFIED = "the signature over the complete hash chain is valid"
+    VIOLATION = "the backlog failed verification"
+    MORE_BACKLOG = "part of the backlog has been applied, and more remains"
+    IN_EFFECT = "the entire backlog has been applied"
     RELEASED = "an operator released the node"
-    LOST = "the link is gone"
+    LOST = "the link was lost"
 
 
-_S, _T = SessionState, Step
+_S, _T = SessionState, SessionTrigger
 
-#: All transitions. A step without a transition here changes nothing.
-TRANSITIONS: Final[Transitions[SessionState, Step]] = {
+#: The transition table. A trigger that has no entry for the current state is ignored.
+TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
     (_S.GREETED, _T.CAPACITY_FREE): Transition(
-        _S.CHALLENGED, "the node is known here and may come in"
+        _S.CHALLENGED, "the controller asks the agent to prove its identity"
     ),
     (_S.GREETED, _T.RATE_LIMITED): Transition(
-        _S.DEFERRED, "its turn did not come before its agent would give up"
+        _S.DEFERRED, "the node could not be admitted before its handshake timeout"
     ),
-    (_S.GREETED, _T.REJECTED): Transition(_S.REJECTED, "the goodbye says why, and what to do"),
+    (_S.GREETED, _T.REJECTED): Transition(_S.REJECTED, "the goodbye frame explains the rejection"),
     (_S.CHALLENGED, _T.PROVED_IN_SYNC): Transition(_S.LIVE, "there is nothing to reconcile"),
     (_S.CHALLENGED, _T.PROVED_BEHIND): Transition(
-        _S.ADMITTED, "the lock is on: nothing is sent to the node before it is reconciled"
+        _S.ADMITTED, "the session is locked: no commands are sent until the backlog is applied"
     ),
     (_S.CHALLENGED, _T.PROVED_ISOLATED): Transition(
-        _S.QUARANTINED, "its backlog was refused, and nobody has decided since"
+        _S.QUARANTINED, "an operator has not released the node yet"
     ),
-    (_S.CHALLENGED, _T.REJECTED): Transition(_S.REJECTED, "the goodbye says why, and what to do"),
+    (_S.CHALLENGED, _T.REJECTED): Transition(
+        _S.REJECTED, "the goodbye frame explains the rejection"
+    ),
     (_S.ADMITTED, _T.SLOT_GRANTED): Transition(
         _S.REPLAYING, "first come, first served, so that no node starves"
     ),
-    (_S.REPLAYING, _T.CHUNK_STAGED): Transition(_S.REPLAYING, "kept without effect until the end"),
+    (_S.REPLAYING, _T.CHUNK_STAGED): Transition(
+        _S.REPLAYING, "staged reports are not applied until the final signature is verified"
+    ),
     (_S.REPLAYING, _T.END_VERIFIED): Transition(
-        _S.RECONCILING, "all of it is the agent's and in order: it may take effect"
+        _S.RECONCILING, "the backlog is authentic and in order, so it can be applied"
     ),
     (_S.REPLAYING, _T.VIOLATION): Transition(
-        _S.QUARANTINED, "none of it takes effect, and an operator must look"
+        _S.QUARANTINED, "the staged reports are discarded, and an operator must investigate"
     ),
     (_S.RECONCILING, _T.MORE_BACKLOG): Transition(
-        _S.ADMITTED, "a large backlog comes in parts, and takes turns with others'"
+        _S.ADMITTED, "a large backlog is replayed in parts, so that other nodes can use the slot"
     ),
-    (_S.RECONCILING, _T.IN_EFFECT): Transition(_S.LIVE, "the lock is off: commands may come"),
+    (_S.RECONCILING, _T.IN_EFFECT): Transition(
+        _S.LIVE, "the session is unlocked, and commands can be sent"
+    ),
     (_S.QUARANTINED, _T.RELEASED): Transition(
         _S.ENDED, "the node reconnects, and is checked again"
     ),
     **{
         (state, _T.LOST): Transition(
-            _S.ENDED, "what is staged is kept for a while, for the next link"
+            _S.ENDED, "staged reports are retained temporarily, so that the replay can resume"
         )
         for state in (_S.ADMITTED, _S.REPLAYING)
     },
     **{
-        (state, _T.LOST): Transition(_S.ENDED, "the next link starts from what is durable")
+        (state, _T.LOST): Transition(
+            _S.ENDED, "the next session continues after the last committed report"
+        )
         for state in (_S.GREETED, _S.CHALLENGED, _S.RECONCILING, _S.LIVE, _S.QUARANTINED)
     },
 }
@@ -102,19 +110,18 @@ ALLOWED_FRAMES: Final[Mapping[SessionState, frozenset[str]]] = {
     _S.REPLAYING: _ALWAYS | {"replay_chunk"},
     _S.RECONCILING: _ALWAYS | {"chunk"},
     _S.LIVE: _ALWAYS | {"report", "chunk", "result", "attestation", "leave_request"},
-    # Chunks of a backlog that was refused may still be in transit.
+    # Chunks of the rejected backlog may still be in transit.
     _S.QUARANTINED: _ALWAYS | {"result", "replay_chunk", "attestation", "leave_request"},
 }
 
 #: States in which commands may be sent. An isolated node gets only the commands that its lifecycle allows.
-UNLOCKED: Final = frozenset({_S.LIVE, _S.QUARANTINED})
+UNLOCKED_STATES: Final = frozenset({_S.LIVE, _S.QUARANTINED})
 
-#: Final states.
 FINAL_STATES: Final = frozenset({_S.DEFERRED, _S.REJECTED, _S.ENDED})
 
 
-class Session:
-    """One node's session. `token` identifies it, and the signature at the end of a replay covers it."""
+class NodeSession:
+    """One node's session. `token` identifies the session, and is covered by the signature at the end of a replay."""
 
     __slots__ = ("state", "token")
 
@@ -124,11 +131,11 @@ class Session:
 
     @property
     def is_unlocked(self) -> bool:
-        """Returns whether commands may be sent."""
-        return self.state in UNLOCKED
+        """Whether commands may be sent."""
+        return self.state in UNLOCKED_STATES
 
-    def move(self, step: Step) -> bool:
-        """Follows the transition table. Returns False and changes nothing if it has no such transition."""
+    def move(self, step: SessionTrigger) -> bool:
+        """Applies a trigger. Returns False if the current state has no transition for that trigger."""
         transition = TRANSITIONS.get((self.state, step))
         if transition is None:
             return False

@@ -1,8 +1,10 @@
-"""Stages a node's backlog and checks it. Nothing is applied before the signature at its end is verified.
+"""Stages and verifies a node's report backlog.
 
-Each chunk is checked when it arrives: size, hash chain, order, form. A repeated chunk must be identical. The chain
-covers reports, not chunks. So after a broken link, the agent continues after the last staged report and may use other
-chunks.
+Invariant: no report is applied until the signature at the end of the replay is verified. Each chunk's size, hash chain,
+order and format are checked on arrival. A repeated chunk must have the same chain hash.
+
+The hash chain covers reports rather than chunks. For example, if the link breaks after reports 1 to 40 are staged, the
+agent resumes at report 41 and is free to choose different chunk boundaries. This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -14,36 +16,35 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from controller.nodelink.reports import ProtocolBroken, check_report
+from controller.nodelink.reports import LinkProtocolError, check_report
 from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import chain_next, chain_start, custody_message, end_message
 from souverix.v1 import reconnect_pb2
 
-#: Reports of one replay: as many as an agent keeps. The rest follows in the next replay.
+#: Maximum number of reports per replay, equal to an agent's buffer size. Any remainder follows in another replay.
 MAX_REPORTS = 4096
 
-#: Bytes of one replay: some thousand reports with their configuration. Multiplied by the number of simultaneous replays
-#: (64 by default), it bounds the memory used in a storm.
+#: Maximum size of a replay, enough for a few thousand reports. Multiplied by the number of concurrent replays (64 by
+#: default), this limits memory use during a reconnect storm.
 MAX_BYTES = 4 * 1024 * 1024
 
-#: Bytes of one chunk: the largest report, and room for some small ones.
+#: Maximum chunk size. Fits the largest report plus several small reports.
 MAX_CHUNK_BYTES = 512 * 1024
 
-#: Bytes kept of all interrupted replays together. The oldest is dropped first; its node starts again.
+#: Maximum total size of interrupted replays. The oldest replay is evicted first, and must then start over.
 MAX_SUSPENDED_BYTES = 64 * 1024 * 1024
 
-#: How long an interrupted replay is kept. A broken link usually comes back within minutes. Later, the backlog has grown
-#: anyway.
-SUSPENDED_FOR_S = 600.0
+#: How long an interrupted replay is retained. A broken link usually recovers within minutes.
+SUSPENDED_TTL_S = 600.0
 
 
-#: Length of a chain hash. A longer value in a chunk is cut to this.
+#: Length of a chain hash. Longer values are truncated when they are stored as evidence.
 HASH_BYTES = 32
 
 
-class Violation(Exception):
-    """The backlog is not what the agent recorded. `reason` is a stable code."""
+class BacklogViolation(Exception):
+    """Raised when a backlog fails verification. `reason` is a stable error code."""
 
     def __init__(self, reason: str, evidence: str) -> None:
         super().__init__(f"{reason}: {evidence}")
@@ -51,8 +52,8 @@ class Violation(Exception):
         self.evidence = evidence
 
 
-class Staged(NamedTuple):
-    """The progress: `reports` reports of `source` are staged, from number `first` on. `head` ends their hash chain."""
+class StagingProgress(NamedTuple):
+    """Staging progress: the first sequence number, the number of staged reports, and the head of their hash chain."""
 
     source: str
     first: int
@@ -60,8 +61,8 @@ class Staged(NamedTuple):
     head: bytes
 
 
-class Staging:
-    """One replay of one node, starting at the report with number `first`."""
+class StagedBacklog:
+    """The staged reports of one replay, starting at sequence number `first`."""
 
     def __init__(self, node: str, source: str, first: int) -> None:
         self.node = node
@@ -73,13 +74,13 @@ class Staging:
         self._chunk_heads: list[bytes] = []
 
     @property
-    def staged(self) -> Staged:
-        """Returns the progress."""
-        return Staged(self.source, self.first, len(self.reports), self.head)
+    def staged(self) -> StagingProgress:
+        """A snapshot of the staging progress."""
+        return StagingProgress(self.source, self.first, len(self.reports), self.head)
 
     @property
     def last(self) -> int:
-        """Number of the last staged report, or `first - 1` if there is none."""
+        """The sequence number of the last staged report, or `first - 1` if there is none."""
         return self.first + len(self.reports) - 1
 
     @property
@@ -88,16 +89,17 @@ class Staging:
         return len(self._chunk_heads) + 1
 
     def take(self, chunk: nodelink_pb2.ReplayChunk) -> bool:
-        """Stages a chunk. Returns False if it was staged before. Raises `Violation`."""
+        """Stages a chunk. Returns False if it is already staged. Raises `BacklogViolation` if it fails verification."""
         if chunk.number < self.next_chunk:
             if chunk.number and self._chunk_heads[chunk.number - 1] == chunk.chain_hash:
                 return False
-            raise Violation(
-                "CHUNK_REPEATED", f"chunk {chunk.number} was repeated with other content"
+            raise BacklogViolation(
+                "CHUNK_REPEATED", f"backlog chunk {chunk.number} was resent with different content"
             )
         if chunk.number > self.next_chunk:
-            raise Violation(
-                "CHUNK_MISSING", f"chunk {chunk.number} came where {self.next_chunk} was expected"
+            raise BacklogViolation(
+                "CHUNK_MISSING",
+                f"backlog chunk is out of sequence: expected {self.next_chunk}, got {chunk.number}",
             )
         size = sum(map(len, chunk.reports))
         self._check_bounds(chunk, size)
@@ -105,9 +107,10 @@ class Staging:
         for report in chunk.reports:
             head = chain_next(head, report)
         if head != chunk.chain_hash:
-            raise Violation(
+            raise BacklogViolation(
                 "CHAIN_BROKEN",
-                f"chunk {chunk.number} leads to {head.hex()[:16]}, and says {chunk.chain_hash.hex()[:16]}",
+                f"hash chain mismatch in backlog chunk {chunk.number}: computed {head.hex()[:16]}, "
+                f"received {chunk.chain_hash.hex()[:16]}",
             )
         self._check_order(chunk)
         self.reports.extend(chunk.reports)
@@ -122,39 +125,40 @@ class Staging:
         token: bytes,
         is_signed: Callable[[bytes, bytes], bool],
     ) -> None:
-        """Checks the signature that ends the replay. It covers all staged reports. Raises `Violation`."""
+        """Verifies the final signature, which covers all staged reports. Raises `BacklogViolation` if it is invalid."""
         message = end_message(token, self.last, chunk.remaining_reports, self.head)
         if not is_signed(message, chunk.signature):
-            raise Violation(
+            raise BacklogViolation(
                 "SIGNATURE_INVALID",
-                f"the end at report {self.last} is not signed with the node's key over this session",
+                f"the backlog ending at report {self.last} is not signed with the node's key for this session",
             )
 
     def check_custody(self, signature: bytes, is_signed: Callable[[bytes, bytes], bool]) -> None:
-        """Checks the agent's signature of a batch that a relay stored for it. Raises `Violation`."""
+        """Verifies the agent's signature on a relay-buffered batch. Raises `BacklogViolation` if it is invalid."""
         if not is_signed(custody_message(self.last, self.head), signature):
-            raise Violation(
+            raise BacklogViolation(
                 "SIGNATURE_INVALID",
                 f"the batch of reports {self.first} to {self.last} is not signed with the node's key",
             )
 
     def _check_bounds(self, chunk: nodelink_pb2.ReplayChunk, size: int) -> None:
         if size > MAX_CHUNK_BYTES:
-            raise Violation(
+            raise BacklogViolation(
                 "OVERSIZED",
-                f"chunk {chunk.number} has {size} bytes; {MAX_CHUNK_BYTES} are allowed",
+                f"backlog chunk {chunk.number} is too large: {size} bytes (limit {MAX_CHUNK_BYTES})",
             )
         if (
             len(self.reports) + len(chunk.reports) > MAX_REPORTS
             or self.size + size > MAX_BYTES + MAX_CHUNK_BYTES
         ):
-            raise Violation(
+            raise BacklogViolation(
                 "OVERSIZED",
-                f"with chunk {chunk.number} the replay exceeds {MAX_REPORTS} reports or {MAX_BYTES} bytes",
+                f"backlog chunk {chunk.number} exceeds the replay limit of {MAX_REPORTS} reports or "
+                f"{MAX_BYTES} bytes",
             )
         if not chunk.reports and not chunk.signature:
-            raise Violation(
-                "CHUNK_EMPTY", f"chunk {chunk.number} has neither reports nor a signature"
+            raise BacklogViolation(
+                "CHUNK_EMPTY", f"backlog chunk {chunk.number} has neither reports nor a signature"
             )
 
     def _check_order(self, chunk: nodelink_pb2.ReplayChunk) -> None:
@@ -162,29 +166,31 @@ class Staging:
             try:
                 report = nodelink_pb2.Report.FromString(raw)
             except DecodeError as error:
-                raise Violation(
-                    "UNDECODABLE", f"report {expected} in chunk {chunk.number} is not a report"
+                raise BacklogViolation(
+                    "UNDECODABLE",
+                    f"failed to decode report {expected} in backlog chunk {chunk.number}",
                 ) from error
             if report.sequence != expected:
-                raise Violation(
+                raise BacklogViolation(
                     "SEQUENCE_BROKEN",
-                    f"report {report.sequence} stands in chunk {chunk.number} where {expected} is expected",
+                    f"report in backlog chunk {chunk.number} is out of sequence: expected {expected}, "
+                    f"got {report.sequence}",
                 )
             try:
                 check_report(report, len(raw))
-            except ProtocolBroken as error:
-                raise Violation("REPORT_INVALID", str(error)) from error
+            except LinkProtocolError as error:
+                raise BacklogViolation("REPORT_INVALID", str(error)) from error
 
 
 class SuspendedReplays:
-    """Interrupted replays, kept for the next links of their nodes. Times are monotonic seconds."""
+    """Retains interrupted replays so that nodes can resume them. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._by_node: OrderedDict[str, tuple[float, Staging]] = OrderedDict()
+        self._by_node: OrderedDict[str, tuple[float, StagedBacklog]] = OrderedDict()
         self._size = 0
 
-    def suspend(self, staging: Staging, now_s: float) -> None:
-        """Keeps a staging if it holds any reports."""
+    def suspend(self, staging: StagedBacklog, now_s: float) -> None:
+        """Saves a replay that has staged reports, and evicts expired or excess replays."""
         self.take(staging.node)
         if staging.reports:
             self._by_node[staging.node] = (now_s, staging)
@@ -192,49 +198,59 @@ class SuspendedReplays:
         while self._by_node and (self._size > MAX_SUSPENDED_BYTES or self._oldest_s() < now_s):
             self._drop(next(iter(self._by_node)))
 
-    def resume(self, node: str, source: str, first: int, now_s: float) -> Staging:
-        """Removes and returns the kept staging of the same replay, or returns a new one."""
+    def resume(self, node: str, source: str, first: int, now_s: float) -> StagedBacklog:
+        """Removes and returns the node's suspended replay, or starts a new replay if none matches.
+
+        Args:
+            node: The node ID.
+            source: The ID of the agent's state directory, which must match.
+            first: The sequence number of the first uncommitted report, which must match.
+            now_s: The current monotonic time. Expired replays are not resumed.
+        """
         entry = self._by_node.get(node)
         self.take(node)
-        if entry is not None and now_s - entry[0] <= SUSPENDED_FOR_S:
+        if entry is not None and now_s - entry[0] <= SUSPENDED_TTL_S:
             staging = entry[1]
             if (staging.source, staging.first) == (source, first):
                 return staging
-        return Staging(node, source, first)
+        return StagedBacklog(node, source, first)
 
     def take(self, node: str) -> None:
-        """Drops the kept staging of a node."""
+        """Discards the node's suspended replay, if any."""
         if node in self._by_node:
             self._drop(node)
 
     def clear(self) -> None:
-        """Drops everything. The next leadership starts again."""
+        """Discards all suspended replays. Called when a new leadership term starts."""
         self._by_node.clear()
         self._size = 0
 
     def _oldest_s(self) -> float:
         suspended_s, _ = next(iter(self._by_node.values()))
-        return suspended_s + SUSPENDED_FOR_S
+        return suspended_s + SUSPENDED_TTL_S
 
     def _drop(self, node: str) -> None:
         _, staging = self._by_node.pop(node)
         self._size -= staging.size
 
 
-def evidence_of(
-    before: Staged, chunk: nodelink_pb2.ReplayChunk, public_key: bytes, run: str = ""
+def build_backlog_evidence(
+    progress: StagingProgress, chunk: nodelink_pb2.ReplayChunk, public_key: bytes, run: str = ""
 ) -> reconnect_pb2.BacklogEvidence:
-    """Returns the evidence for a refused chunk: hashes and numbers, no reports. `before` is the progress before it."""
-    digest, head = hashlib.sha256(), before.head
+    """Builds the evidence for a rejected chunk. It contains hashes and counts, but no report content.
+
+    `progress` is the staging progress before the chunk arrived.
+    """
+    digest, head = hashlib.sha256(), progress.head
     for raw in chunk.reports:
         digest.update(raw)
         head = chain_next(head, raw)
     return reconnect_pb2.BacklogEvidence(
-        agent_source=before.source,
+        agent_source=progress.source,
         run=run,
         key_id=compute_key_id(public_key),
-        first_report=before.first,
-        reports_staged=before.reports,
+        first_report=progress.first,
+        reports_staged=progress.reports,
         chunk=chunk.number,
         chunk_first_report=chunk.first_sequence,
         chunk_reports=len(chunk.reports),

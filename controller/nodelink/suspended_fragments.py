@@ -1,4 +1,4 @@
-"""Keeps the fragments that have arrived over a stream that broke, for the same peer's next stream."""
+"""Retains partially received frames when a stream breaks, so that the peer can resume on its next stream."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections import OrderedDict
 from souverix.transport.flow import new_reassembler
 from souverix.transport.fragments import Reassembler
 
-#: Bytes kept for all peers together: half a chunk of a blob for each of 256 nodes. Beyond it, the oldest are dropped.
+#: Maximum total size of retained fragments: half a blob chunk for each of 256 nodes. The oldest are evicted first.
 MAX_SUSPENDED_BYTES = 32 * 1024 * 1024
 
 
 class SuspendedFragments:
-    """The fragments of peers without a stream, by their names."""
+    """The partially received frames of disconnected peers, by peer ID."""
 
     def __init__(self, max_frame_bytes: int) -> None:
         self._max_frame_bytes = max_frame_bytes
@@ -20,7 +20,7 @@ class SuspendedFragments:
         self._size_bytes = 0
 
     def suspend(self, peer: str, reassembler: Reassembler) -> None:
-        """Keeps a reassembler if it holds anything."""
+        """Saves a peer's reassembler if it contains any fragments."""
         if size_bytes := sum(reassembler.held.values()):
             self.resume(peer)
             self._by_peer[peer] = (reassembler, size_bytes)
@@ -29,7 +29,7 @@ class SuspendedFragments:
             self.resume(next(iter(self._by_peer)))
 
     def resume(self, peer: str) -> Reassembler:
-        """Removes and returns the kept reassembler of a peer, or returns a new one."""
+        """Removes and returns the peer's saved reassembler, or creates a new one."""
         if peer not in self._by_peer:
             return new_reassembler(self._max_frame_bytes)
         reassembler, size_bytes = self._by_peer.pop(peer)

@@ -1,4 +1,4 @@
-"""Tells agents which roots to trust and which authorities to present, if they hold others."""
+"""Sends the current trust bundle (root and intermediate CAs) to agents whose bundle is outdated."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.succession import holds
 from souverix.v1.trust_pb2 import TrustBundle
 
-#: Agents that are told in a second. Each then connects again, and may first renew its certificate.
+#: Rate limit for trust updates. Each updated agent reconnects, and may renew its certificate first.
 AGENTS_PER_S = 100
 
 
 class TrustUpdates:
-    """The updates of one replica's links. `authenticator` is None without TLS."""
+    """Distributes the trust bundle over a replica's links. `authenticator` is None without TLS."""
 
     def __init__(self, links: Links, authenticator: CertificateAuthenticator | None) -> None:
         self._links = links
@@ -27,20 +27,23 @@ class TrustUpdates:
             authenticator.on_recheck.append(self._changed.set)
 
     def link_opened(self, link: Link) -> None:
-        """Tells an agent that has just connected."""
+        """Sends the trust bundle to a newly connected agent, if the agent needs it."""
         if link.installed_trust is not None:
-            _tell(link, self._bundle())
+            _send_bundle(link, self._bundle())
 
     async def run(self) -> None:
-        """Tells the connected agents after each change, until cancelled."""
+        """Sends the trust bundle to the connected agents whenever it changes, until cancelled."""
         while True:
             await self._changed.wait()
             self._changed.clear()
-            bundle, told_count = self._bundle(), 0
-            for visited, link in enumerate(self._links if bundle is not None else (), 1):
-                if _tell(link, bundle) and (told_count := told_count + 1) % AGENTS_PER_S == 0:
+            bundle, sent_count = self._bundle(), 0
+            for scanned_count, link in enumerate(self._links if bundle is not None else (), 1):
+                if (
+                    _send_bundle(link, bundle)
+                    and (sent_count := sent_count + 1) % AGENTS_PER_S == 0
+                ):
                     await asyncio.sleep(1)
-                elif visited % SLICE_SIZE == 0:
+                elif scanned_count % SLICE_SIZE == 0:
                     await asyncio.sleep(0)
                 if self._changed.is_set():
                     break
@@ -49,8 +52,8 @@ class TrustUpdates:
         return self._authenticator.trust_bundle() if self._authenticator is not None else None
 
 
-def _tell(link: Link, bundle: TrustBundle | None) -> bool:
-    """Sends a bundle, unless the agent holds it or was sent it last. Returns whether it was sent."""
+def _send_bundle(link: Link, bundle: TrustBundle | None) -> bool:
+    """Sends a trust bundle unless the agent already has it. Returns whether the bundle was sent."""
     if bundle is None or link.installed_trust is None or bundle == link.told_trust:
         return False
     if link.told_trust is None and holds(link.installed_trust, bundle):

@@ -13,8 +13,8 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import (
     InSyncPeriod,
+    append_period,
     known_until_s,
-    with_latest,
 )
 from controller.replica.blobs import BlobStore
 from controller.replica.children import child_controllers
@@ -148,7 +148,7 @@ class Links:
                 watched_s = driver.session.peer_hello.leader_for_ms / 1000
                 period = period._replace(since_s=min(period.since_s, period.until_s - watched_s))
         if period is not None:
-            self._in_sync_periods[peer] = with_latest(self._in_sync_periods.get(peer, ()), period)
+            self._in_sync_periods[peer] = append_period(self._in_sync_periods.get(peer, ()), period)
         if peer:
             earlier = self._history.get(peer, _PeerHistory())
             self._history[peer] = _PeerHistory(

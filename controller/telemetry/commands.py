@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from functools import cache
 
-from controller.fleet.commands.delivery import TERMINAL, Target
-from controller.fleet.commands.messages import subject_of_command
+from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryTarget
+from controller.fleet.commands.messages import command_subject
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.state.state import Applied, FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import Attributes, Kind, Telemetry
 
-_FINISHED = {int(state): state.name for state in TERMINAL}
+_FINISHED = {int(state): state.name for state in TERMINAL_STATES}
 
 
 class CommandTraces:
@@ -26,12 +26,12 @@ class CommandTraces:
         self._state = state
         self._controller = controller
 
-    def sent(self, target: Target, traceparent: str, attempt: int) -> str:
+    def sent(self, target: DeliveryTarget, traceparent: str, attempt: int) -> str:
         """Records that a command is being sent to a node. Returns the trace context to send with it."""
         detail = {"souverix.command.attempt": attempt}
         return self._record("command.send", "PRODUCER", target, traceparent, detail)
 
-    def answered(self, target: Target, result: nodelink_pb2.CommandResult) -> None:
+    def answered(self, target: DeliveryTarget, result: nodelink_pb2.CommandResult) -> None:
         """Records a node's answer."""
         detail = {"souverix.delivery.state": _FINISHED.get(result.state, str(result.state))}
         self._record("command.answer", "CONSUMER", target, result.traceparent, detail)
@@ -45,19 +45,19 @@ class CommandTraces:
             traceparent = traceparent_of(key.domain, command_id)
             delivery = key.read(self._state) if traceparent else None
             if delivery is not None and delivery.state in _FINISHED:
-                target = Target(key.domain, command_id, node)
+                target = DeliveryTarget(key.domain, command_id, node)
                 detail = {"souverix.delivery.state": _FINISHED[delivery.state]}
                 self._record("command.outcome", "INTERNAL", target, traceparent, detail)
 
     def _own_traceparent(self, domain: str, command_id: str) -> str:
         """Returns the trace context of a command that this controller issued; empty for any other."""
-        command = COMMAND.read(self._state, domain, subject_of_command(command_id))
+        command = COMMAND.read(self._state, domain, command_subject(command_id))
         if command is None or command.issuing_controller != self._controller:
             return ""
         return command.traceparent
 
     def _record(
-        self, name: str, kind: Kind, target: Target, traceparent: str, detail: Attributes
+        self, name: str, kind: Kind, target: DeliveryTarget, traceparent: str, detail: Attributes
     ) -> str:
         """Records a step of a command in its trace, if it has one. Returns the trace context for the next step."""
         parent = parse(traceparent)

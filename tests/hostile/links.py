@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from google.protobuf.message import DecodeError, Message
 
 from controller.nodelink.handshake import ConnectionRejected, check_hello
-from controller.nodelink.staging import Staging, Violation
+from controller.nodelink.staging import BacklogViolation, StagedBacklog
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import (
@@ -305,12 +305,12 @@ def _judge_proof(proof: nodelink_pb2.AgentProof) -> str:
     return "ACCEPTED" if is_proof(hello, proof) else "PROOF_FAILED"
 
 
-def check_end(staging: Staging, chunk: nodelink_pb2.ReplayChunk) -> None:
-    """Checks the signature at the end of a replay, in the session `TOKEN`. Raises `Violation`."""
+def check_end(staging: StagedBacklog, chunk: nodelink_pb2.ReplayChunk) -> None:
+    """Checks the signature at the end of a replay, in the session `TOKEN`. Raises `BacklogViolation`."""
     staging.check_end(chunk, TOKEN, _verify)
 
 
-def _is_batch_signed(staging: Staging, chunk: nodelink_pb2.ReplayChunk) -> None:
+def _is_batch_signed(staging: StagedBacklog, chunk: nodelink_pb2.ReplayChunk) -> None:
     staging.check_custody(chunk.signature, _verify)
 
 
@@ -320,18 +320,18 @@ def _verify(message: bytes, signature: bytes) -> bool:
 
 def _judge_chunk(
     chunk: nodelink_pb2.ReplayChunk,
-    check: Callable[[Staging, nodelink_pb2.ReplayChunk], None],
+    check: Callable[[StagedBacklog, nodelink_pb2.ReplayChunk], None],
     source: str = SOURCE,
     node: str = NODE,
     first: int = 1,
 ) -> str:
-    staging = Staging(node, source, first)
+    staging = StagedBacklog(node, source, first)
     try:
         staging.take(chunk)
         if not chunk.signature:
             return "STAGED"
         check(staging, chunk)
-    except Violation as violation:
+    except BacklogViolation as violation:
         return violation.reason
     return "ACCEPTED"
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 
 from google.protobuf.message import DecodeError
 
-from controller.nodelink.handshake import ConnectionRejected, check_hello, waiting
-from controller.nodelink.session_states import Session, SessionState, Step
-from controller.nodelink.staging import Staging, Violation
+from controller.nodelink.handshake import ConnectionRejected, check_hello, count_backlog
+from controller.nodelink.session_states import NodeSession, SessionState, SessionTrigger
+from controller.nodelink.staging import BacklogViolation, StagedBacklog
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from tests.hostile import links
 from tests.hostile.here import InProcess, made
@@ -65,7 +65,7 @@ class _ReturningNodes(InProcess):
             requests = [nodelink_pb2.ConnectRequest.FromString(frame) for frame in frames]
         except DecodeError:
             return "UNDECODABLE"
-        session = Session(links.TOKEN)
+        session = NodeSession(links.TOKEN)
         return _course(session, requests) or (
             "ACCEPTED" if session.state is SessionState.LIVE else f"{session.state.name}_LEFT"
         )
@@ -74,7 +74,7 @@ class _ReturningNodes(InProcess):
         return self.take(original) == "ACCEPTED"
 
 
-def _course(session: Session, requests: Sequence[nodelink_pb2.ConnectRequest]) -> str:
+def _course(session: NodeSession, requests: Sequence[nodelink_pb2.ConnectRequest]) -> str:
     """Moves a session as the frames of a stream would. Returns why it was ended or isolated, or an empty string."""
     if not requests or not requests[0].HasField("hello"):
         return "NO_HANDSHAKE"
@@ -82,28 +82,30 @@ def _course(session: Session, requests: Sequence[nodelink_pb2.ConnectRequest]) -
     try:
         check_hello(hello)
     except ConnectionRejected as refusal:
-        session.move(Step.REJECTED)
+        session.move(SessionTrigger.REJECTED)
         return nodelink_pb2.LinkEnd.Name(refusal.reason)
-    session.move(Step.CAPACITY_FREE)
+    session.move(SessionTrigger.CAPACITY_FREE)
     if len(requests) < 2 or not requests[1].HasField("proof"):
         return "NO_PROOF"
     # The node is identified by its name and its bound key, not by the key in the handshake.
     if hello.node != links.NODE or hello.public_key != links.PUBLIC_KEY:
         return "ANOTHER_NODE"
     if not links.is_proof(hello, requests[1].proof):
-        session.move(Step.REJECTED)
+        session.move(SessionTrigger.REJECTED)
         return "PROOF_FAILED"
-    session.move(Step.PROVED_BEHIND if waiting(hello, 0) else Step.PROVED_IN_SYNC)
-    session.move(Step.SLOT_GRANTED)
+    session.move(
+        SessionTrigger.PROVED_BEHIND if count_backlog(hello, 0) else SessionTrigger.PROVED_IN_SYNC
+    )
+    session.move(SessionTrigger.SLOT_GRANTED)
     return _backlog(session, hello, requests[2:])
 
 
 def _backlog(
-    session: Session,
+    session: NodeSession,
     hello: nodelink_pb2.AgentHello,
     requests: Sequence[nodelink_pb2.ConnectRequest],
 ) -> str:
-    staging = Staging(hello.node, hello.source, 1)
+    staging = StagedBacklog(hello.node, hello.source, 1)
     for request in requests:
         kind = request.WhichOneof("kind") or ""
         if kind and not session.takes(kind):
@@ -113,13 +115,17 @@ def _backlog(
         chunk = request.replay_chunk
         try:
             staging.take(chunk)
-            session.move(Step.CHUNK_STAGED)
+            session.move(SessionTrigger.CHUNK_STAGED)
             if chunk.signature:
                 links.check_end(staging, chunk)
-                session.move(Step.END_VERIFIED)
-                session.move(Step.MORE_BACKLOG if chunk.remaining_reports else Step.IN_EFFECT)
-        except Violation as violation:
-            session.move(Step.VIOLATION)
+                session.move(SessionTrigger.END_VERIFIED)
+                session.move(
+                    SessionTrigger.MORE_BACKLOG
+                    if chunk.remaining_reports
+                    else SessionTrigger.IN_EFFECT
+                )
+        except BacklogViolation as violation:
+            session.move(SessionTrigger.VIOLATION)
             return violation.reason
     return ""
 

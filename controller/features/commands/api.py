@@ -13,22 +13,22 @@ from controller.auth.caller import Caller
 from controller.features.commands.targets import forecast, matching_nodes
 from controller.features.commands.waits import Forecaster
 from controller.features.nodes.reads import snapshot_of
-from controller.fleet.commands.delivery import Target
-from controller.fleet.commands.issuing import command_id_of, facts_of
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.issuing import build_command_facts, derive_command_id
 from controller.fleet.commands.messages import (
     FINISHED,
+    build_command_view,
     command_facts,
     command_from_fact,
+    command_subject,
     delivery_key,
     delivery_record,
-    delivery_to,
-    listed_commands,
-    state_at,
-    subject_of_command,
-    targets_of,
-    view_of,
+    get_delivery,
+    get_delivery_state,
+    list_command_ids,
+    list_targets,
 )
-from controller.fleet.commands.targets import resolve
+from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.twin.fields import check_text, id_in_name
 from controller.readmodel.snapshot import Snapshot
@@ -75,8 +75,10 @@ class CommandService(Part):
     ) -> command_pb2.IssueCommandResponse:
         """Issues a command."""
         self._replica.journal()
-        command_id = command_id_of(caller.principal, request.request_id or secrets.token_hex(16))
-        subject = subject_of_command(command_id)
+        command_id = derive_command_id(
+            caller.principal, request.request_id or secrets.token_hex(16)
+        )
+        subject = command_subject(command_id)
         sees = self._replica.authorizer.sees(caller)
         issued = {
             domain: tuple(part.body().nodes)
@@ -89,7 +91,7 @@ class CommandService(Part):
         latest_ms = max(
             forecaster.latest_ms(*each, request.semantics) for each in nodes_by_domain.items()
         )
-        facts = facts_of(
+        facts = build_command_facts(
             request,
             command_id,
             nodes_by_domain,
@@ -146,7 +148,9 @@ class CommandService(Part):
             pending = [
                 node
                 for node in (part.body().nodes if sees(domain) else ())
-                if state_at(self._state, delivery_key(Target(domain, command.id, node)))
+                if get_delivery_state(
+                    self._state, delivery_key(DeliveryTarget(domain, command.id, node))
+                )
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
             expire_ms = command.expire_time.ToMilliseconds()
@@ -163,7 +167,7 @@ class CommandService(Part):
             if not node_ids:
                 raise NotFound("no node matches the filter; see `ListNodes` with the same filter")
             targets = command_pb2.Targets(nodes=node_ids)
-        return resolve(self._state, self._own_domain, targets)
+        return resolve_targets(self._state, self._own_domain, targets)
 
     async def _snapshot(self, domains: list[str]) -> Snapshot:
         await self._replica.nodes.caught_up()
@@ -220,7 +224,7 @@ class CommandService(Part):
         covers = domain_filter(self._replica, request)
         sort_keys = (
             f"{MAX_STAMP - stamp:020d}/{command_id}"
-            for stamp, command_id in listed_commands(self._state, covers)
+            for stamp, command_id in list_command_ids(self._state, covers)
         )
         sees = self._replica.authorizer.sees(caller)
         reply: command_pb2.ListCommandsResponse = listed(
@@ -236,18 +240,18 @@ class CommandService(Part):
     ) -> command_pb2.ListDeliveriesResponse:
         """Returns a page of deliveries. Raises `NotFound` if the command is unknown."""
         command_id = id_in_name(request.name, "commands")
-        targets = {each.node: each for each in targets_of(self._state, command_id)}
+        targets = {each.node: each for each in list_targets(self._state, command_id)}
         if not targets:
             raise _not_found(command_id)
 
         if request.failures_first:
             targets = {
-                f"{_RANKS.get(delivery_to(self._state, each).state, 0)}{node}": each
+                f"{_RANKS.get(get_delivery(self._state, each).state, 0)}{node}": each
                 for node, each in targets.items()
             }
 
         def show(key: str) -> command_pb2.Delivery | None:
-            delivery = delivery_to(self._state, targets[key])
+            delivery = get_delivery(self._state, targets[key])
             return delivery if not request.states or delivery.state in request.states else None
 
         reply: command_pb2.ListDeliveriesResponse = listed(request, sorted(targets), show)
@@ -287,7 +291,7 @@ class CommandService(Part):
     ) -> None:
         """Audits that the caller gets the logs that nodes have collected. Raises `JournalClosed` on a standby."""
         read = {
-            (domain, subject_of_command(each.command_id))
+            (domain, command_subject(each.command_id))
             for each in deliveries
             if each.HasField("output")
             for domain in self._state.domains_of_subject.get(f"nodes/{each.node}", ())
@@ -301,7 +305,7 @@ class CommandService(Part):
         self, request: command_pb2.ListCommandsRequest, command_id: str, sees: DomainVisibility
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
-        targets = targets_of(self._state, command_id) if request.node else []
+        targets = list_targets(self._state, command_id) if request.node else []
         at_node = next(
             (each for each in targets if each.node == request.node and sees(each.domain)), None
         )
@@ -309,7 +313,7 @@ class CommandService(Part):
             return None
         command = _view(self._state, command_id, sees=sees)
         if at_node is not None:
-            command.delivery.CopyFrom(delivery_to(self._state, at_node))
+            command.delivery.CopyFrom(get_delivery(self._state, at_node))
         # The fields of the counts have the numbers of the states.
         states = {field.number for field, _ in command.deliveries.ListFields()}
         return command if not request.states or states.intersection(request.states) else None
@@ -318,8 +322,8 @@ class CommandService(Part):
         """Returns the domains in this controller's subtree with unfinished targets. Raises `DomainOutOfScope` if none."""
         table = self._state.authority
         facts = context.proposal
-        targets = targets_of(facts, command_id)
-        waiting = [each for each in targets if delivery_to(facts, each).state not in FINISHED]
+        targets = list_targets(facts, command_id)
+        waiting = [each for each in targets if get_delivery(facts, each).state not in FINISHED]
         domains = list(dict.fromkeys(each.domain for each in waiting))
         within = [domain for domain in domains if table.is_within(domain, self._own_domain)]
         if not within:
@@ -337,8 +341,8 @@ class _DeliveryView:
     def __init__(self, state: FederationState, command_id: str) -> None:
         self._state = state
         self._command_id = command_id
-        self._subject = subject_of_command(command_id)
-        self._targets: dict[str, Target] = {}
+        self._subject = command_subject(command_id)
+        self._targets: dict[str, DeliveryTarget] = {}
         #: The write that each delivery had when it was last yielded as changed.
         self._changes: dict[str, Write | None] = {}
         #: The nodes whose deliveries are in a terminal state.
@@ -348,7 +352,7 @@ class _DeliveryView:
 
     def items(self) -> Iterable[str]:
         """Returns the nodes known here."""
-        self._targets = {each.node: each for each in targets_of(self._state, self._command_id)}
+        self._targets = {each.node: each for each in list_targets(self._state, self._command_id)}
         for node in self._targets:
             self.show(node)
         return sorted(self._targets)
@@ -374,7 +378,7 @@ class _DeliveryView:
     def show(self, item: str) -> command_pb2.Delivery:
         """Returns the delivery to a node."""
         target = self._targets[item]
-        delivery = delivery_to(self._state, target)
+        delivery = get_delivery(self._state, target)
         is_unknown = delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE
         if is_unknown and not is_retired(self._state, target.domain):
             self.indeterminate.add(item)
@@ -391,7 +395,7 @@ def _view(
     also_in: Iterable[str] = (),
     sees: DomainVisibility = is_always_visible,
 ) -> command_pb2.Command:
-    command = view_of(facts, command_id, also_in, sees)
+    command = build_command_view(facts, command_id, also_in, sees)
     if command is None:
         raise _not_found(command_id)
     return command
@@ -400,5 +404,5 @@ def _view(
 def _not_found(command_id: str) -> NotFound:
     return NotFound(
         f"commands/{command_id} is not known here; it arrives with the next sync, or was issued elsewhere",
-        subject=subject_of_command(command_id),
+        subject=command_subject(command_id),
     )

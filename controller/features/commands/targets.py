@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.commands.messages import CommandForNodes
-from controller.fleet.commands.targets import check_count
+from controller.fleet.commands.targets import check_target_count
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
@@ -34,7 +34,7 @@ def matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filter: st
     """
     predicate = compile_filter(node_filter, for_change=True)
     rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & predicate(snapshot, ALL_ROWS))
-    check_count(len(rows))
+    check_target_count(len(rows))
     return [snapshot.columns.ids.id_of(row) for row in rows.tolist()]
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from controller.fleet.connectivity.schedule import Schedule, grace_s, schedule_of_node
+from controller.fleet.connectivity.schedule import Schedule, grace_s, node_schedule
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.freshness import Freshness
@@ -98,7 +98,7 @@ class Forecaster:
         rows = ids.rows_of(nodes).astype(np.int64)
         for row in rows[self._snapshot.column("mode", rows) == Mode.EDGE_CACHED].tolist():
             link = LINK_STATE.read(self._state, domain, f"nodes/{ids.id_of(row)}")
-            if link is not None and (visits := schedule_of_node(link)) is not None:
+            if link is not None and (visits := node_schedule(link)) is not None:
                 others -= 1
                 # It has not got the command at its last visit, or it would not wait.
                 visit_ms = visits.first_after(max(time_ms, visits.last_ms + 1))

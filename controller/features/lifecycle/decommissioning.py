@@ -12,9 +12,13 @@ from typing import NamedTuple
 import numpy as np
 from google.protobuf.message import Message
 
-from controller.fleet.commands.decommission_steps import BY_NODE, command_for, evidence_in
-from controller.fleet.commands.delivery import Target
-from controller.fleet.commands.messages import delivery_to, subject_of_command
+from controller.fleet.commands.decommission_steps import (
+    NODE_STEPS,
+    build_step_command,
+    extract_evidence,
+)
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.messages import command_subject, get_delivery
 from controller.fleet.facts import Facts, conflicted, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms, next_step
 from controller.fleet.lifecycle.stages import Trigger
@@ -84,7 +88,7 @@ class DecommissionReconciler(Reconciler[str]):
         step = next_step(key.read(facts))
         if step is None or conflicted(facts, [(key, facts.siblings(key))]):
             return None
-        if step in BY_NODE:
+        if step in NODE_STEPS:
             return self._due_by_node(facts, key, step)
         if step != _CERTIFICATES or self.replica.credentials is None:
             return _Due(key, None, step, {})
@@ -103,13 +107,13 @@ class DecommissionReconciler(Reconciler[str]):
     ) -> _Due | None:
         node = key.subject.partition("/")[2]
         began = began_ms(self.replica.histories.of(key.subject, LIFECYCLE))
-        command = command_for(node, step, began, self.me, self.replica.steady_clock.now_ms())
-        issued = Key(key.domain, subject_of_command(command.command_id), COMMAND)
+        command = build_step_command(node, step, began, self.me, self.replica.steady_clock.now_ms())
+        issued = Key(key.domain, command_subject(command.command_id), COMMAND)
         if facts.winner(issued) is None:
             return _Due(key, (issued, command), None, {})
-        delivery = delivery_to(facts, Target(key.domain, command.command_id, node))
+        delivery = get_delivery(facts, DeliveryTarget(key.domain, command.command_id, node))
         is_done = delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED
-        return _Due(key, None, step, evidence_in(delivery)) if is_done else None
+        return _Due(key, None, step, extract_evidence(delivery)) if is_done else None
 
     def _advance(self, proposal: Proposal, subject: str) -> None:
         due = self._due(proposal, subject)

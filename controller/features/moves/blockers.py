@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from itertools import islice
 
 from controller.fleet.assignment.record import assignment_of, in_progress
-from controller.fleet.commands.delivery import TERMINAL, DeliveryState, Target
-from controller.fleet.commands.messages import delivery_key, state_at
+from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
+from controller.fleet.commands.messages import delivery_key, get_delivery_state
 from controller.fleet.facts import Facts, exists, some_of
 from controller.fleet.lifecycle.stages import Stage, stage_of
 from controller.fleet.rollouts.runs import runs_in
@@ -114,8 +114,12 @@ def _open_commands(state: FederationState, domain: str, now_ms: int) -> Iterator
     for subject in state.subjects_of(domain, "commands"):
         command = COMMAND.read(state, domain, subject)
         if command is not None and command.expire_time.ToMilliseconds() > now_ms:
-            keys = (delivery_key(Target(domain, command.command_id, n)) for n in command.nodes)
-            if any(DeliveryState(state_at(state, key)) not in TERMINAL for key in keys):
+            keys = (
+                delivery_key(DeliveryTarget(domain, command.command_id, n)) for n in command.nodes
+            )
+            if any(
+                DeliveryState(get_delivery_state(state, key)) not in TERMINAL_STATES for key in keys
+            ):
                 yield command.command_id
 
 

@@ -10,7 +10,7 @@ from controller.auth.caller import Caller
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.fields import check_domain_filter, check_id
 from controller.nodelink.link_manager import LinkManager
-from controller.nodelink.replays import Replay
+from controller.nodelink.replays import ReplayStatus
 from controller.replica.replica import Replica
 from controller.rpc.paging import listed
 from controller.rpc.services import Part
@@ -47,7 +47,7 @@ class Reconnects(Part):
         )
 
 
-def _message(replay: Replay) -> reconnect_pb2.Reconnect:
+def _message(replay: ReplayStatus) -> reconnect_pb2.Reconnect:
     now_s, now_ms = time.monotonic(), wall_clock_ms()
 
     def date(at_s: float) -> Timestamp:

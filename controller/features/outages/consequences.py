@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from controller.features.conflicts.api import conflict_message
 from controller.fleet.audit.names import audit_resource_name
-from controller.fleet.commands.delivery import DeliveryState, Target
-from controller.fleet.commands.messages import delivery_key, state_at
+from controller.fleet.commands.delivery import DeliveryState, DeliveryTarget
+from controller.fleet.commands.messages import delivery_key, get_delivery_state
 from controller.rpc.paging import PageBudget
 from federation.events.aspects import COMMAND, CONFLICT
 from federation.events.identifiers import Key, Origin, StreamId
@@ -84,8 +84,8 @@ async def _undelivered(
                 continue
             command, counts = write.body(), Counter[str]()
             async for node in _sliced(command.nodes):
-                delivery = delivery_key(Target(domain, command.command_id, node))
-                counts[DeliveryState(state_at(state, delivery)).name.lower()] += 1
+                delivery = delivery_key(DeliveryTarget(domain, command.command_id, node))
+                counts[DeliveryState(get_delivery_state(state, delivery)).name.lower()] += 1
             if counts.keys() & _UNDELIVERED:
                 yield outage_pb2.UndeliveredCommand(name=subject, domain=domain, deliveries=counts)
 

@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator
 
 from controller.fleet.connectivity.peer_links import (
-    Contact,
     NextSync,
     PeerChange,
+    PeerContact,
     PeerLinks,
     PeerLinkState,
 )
@@ -95,7 +95,7 @@ class PeerLinkRecorder:
             and driver.session.heartbeats.peer_has_backlog
         )
         next_sync = self._links.schedules.next_syncs.get(hop.far)
-        contact = Contact(self._links.heard_s(hop.far), in_sync, next_sync, has_backlog)
+        contact = PeerContact(self._links.heard_s(hop.far), in_sync, next_sync, has_backlog)
         limits = self._of_domain.get(hop.domain, self._default)
         return peer_links.update(hop.far, contact, limits.autonomous_after_s, now_s)
 

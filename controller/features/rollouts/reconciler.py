@@ -23,7 +23,7 @@ from controller.fleet.assignment.following import follow, needs_following
 from controller.fleet.assignment.record import Assignment, outline_of, write_assignment
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
-from controller.fleet.connectivity.timing import LATE_INTERVALS
+from controller.fleet.connectivity.timing import MIN_GRACE_INTERVALS
 from controller.fleet.rollouts.runs import Run
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
@@ -282,7 +282,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         if measured is None or measured.last_seen_s is None:
             return True
         interval_s = self.replica.config.agents.heartbeat_interval_s
-        return now_s - measured.last_seen_s <= (1 + LATE_INTERVALS) * interval_s
+        return now_s - measured.last_seen_s <= (1 + MIN_GRACE_INTERVALS) * interval_s
 
 
 def _wait_s(deadline_ms: int | None) -> float | None:

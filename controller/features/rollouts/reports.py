@@ -25,8 +25,8 @@ from controller.fleet.assignment.evidence import reported_reason
 from controller.fleet.assignment.record import Step, assignment_of, in_progress, step_of
 from controller.fleet.assignment.report import report_of
 from controller.fleet.assignment.states import Observation
-from controller.fleet.commands.delivery import Target
-from controller.fleet.commands.messages import delivery_to
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.messages import get_delivery
 from controller.fleet.desired.change_rules import check_levels
 from controller.fleet.rollouts.strategy import budget_of
 from controller.fleet.supply.installed import Installed
@@ -258,7 +258,7 @@ class _Domain(NamedTuple):
         if node.state in ("updating", "silent"):
             detail = reported_reason(step, report_of(state, node.domain, subject))
         elif step.reason == Observation.NOT_DONE.value:
-            detail = delivery_to(
-                state, Target(node.domain, step.command_id, node.node)
+            detail = get_delivery(
+                state, DeliveryTarget(node.domain, step.command_id, node.node)
             ).error_message
         return ": ".join(filter(None, (step.reason, detail)))

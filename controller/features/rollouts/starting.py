@@ -11,9 +11,9 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import step_of, write_assignment
 from controller.fleet.assignment.states import BROKEN, UNAVAILABLE
 from controller.fleet.assignment.stepping import Started, start_job_step, start_step
-from controller.fleet.commands.issuing import MAX_TTL_S, command_id_of
-from controller.fleet.commands.messages import subject_of_command
-from controller.fleet.connectivity.schedule import visit_within_ms
+from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
+from controller.fleet.commands.messages import command_subject
+from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollouts.jobs import Job
@@ -69,7 +69,7 @@ def start_job_steps(
 ) -> None:
     """Drafts the steps of a job, and one command for all of their nodes."""
     domain, now_ms, principal = rollout.run.domain, proposal.wall_ms, f"controller:{controller}"
-    command_id = command_id_of(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
+    command_id = derive_command_id(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
     assignments, nodes = Assignments(proposal, domain), []
     for start in starts:
         if proposal.full or not _is_eligible(proposal, domain, start):
@@ -92,7 +92,7 @@ def start_job_steps(
     if not nodes:
         return
     links = (LINK_STATE.read(proposal, domain, f"nodes/{each}") for each in nodes)
-    ttl_ms = limits_of(rollout.strategy).timeout_ms + max(map(visit_within_ms, links))
+    ttl_ms = limits_of(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
     command = facts_pb2.CommandFact(
         command_id=command_id,
         action=job.spec.action,
@@ -106,7 +106,7 @@ def start_job_steps(
     )
     if emergency := job.emergency:
         command.override_constraints, command.override_domain = emergency.reason, emergency.domain
-    proposal.write(domain, subject_of_command(command_id), COMMAND, command, principal=principal)
+    proposal.write(domain, command_subject(command_id), COMMAND, command, principal=principal)
 
 
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:

@@ -15,9 +15,9 @@ from controller.fleet.assignment.states import (
     Observation,
     State,
 )
-from controller.fleet.commands.delivery import Target
-from controller.fleet.commands.messages import command_facts, delivery_to
-from controller.fleet.connectivity.schedule import visit_within_ms
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.messages import command_facts, get_delivery
+from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.rollouts.jobs import job_of
 from controller.fleet.rollouts.runs import Run
@@ -184,7 +184,7 @@ class _Follower:
         limits, differs = limits_for(step, self._node.assignments), self._has_other_content(step)
         if link.HasField("sync_interval"):
             # One visit delivers the update, and another shows that the node is healthy.
-            limits = limits._replace(timeout_ms=limits.timeout_ms + 2 * visit_within_ms(link))
+            limits = limits._replace(timeout_ms=limits.timeout_ms + 2 * max_connection_gap_ms(link))
             observed = evidence.observe_visits(
                 step, report, limits, now_ms, link, has_other_content=differs
             )
@@ -207,8 +207,8 @@ class _Follower:
         node = self._node
         domains = [domain for domain, _ in command_facts(node.facts, step.command_id)]
         domain = node.domain if node.domain in domains or not domains else domains[0]
-        target = Target(domain, step.command_id, node.subject.partition("/")[2])
-        delivery = delivery_to(node.facts, target)
+        target = DeliveryTarget(domain, step.command_id, node.subject.partition("/")[2])
+        delivery = get_delivery(node.facts, target)
         observed = evidence.observe_command(step, delivery, observed, is_live=is_live)
         is_open = step.state != State.SOAKING.value and observed in (None, Observation.OVERDUE)
         if is_open and is_live and node.domain not in domains:

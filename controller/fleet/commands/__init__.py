@@ -1,6 +1,6 @@
-"""Commands: selects their targets, tracks their delivery to each node, and decides the next step. Does no I/O.
+"""Command target selection and per-node delivery tracking. This package does no I/O.
 
-A command is stored as one fact in the control lane of each domain that has targets. The controller that serves the
-domain's nodes keeps one `Delivery` for each node and moves it through a table of transitions. Clients see a command
-composed from both kinds of facts.
+A command is stored as one record in the control lane of every domain that has targets. The controller that serves the
+domain's nodes tracks each node with a `Delivery` state machine. The `Command` that clients see is assembled from the
+command records and the delivery records.
 """

@@ -1,4 +1,4 @@
-"""The steps of a decommissioning that a node does by command."""
+"""Decommissioning steps that the controller asks the node to run."""
 
 from __future__ import annotations
 
@@ -6,25 +6,33 @@ from typing import Final
 
 from google.protobuf.json_format import MessageToDict
 
-from controller.fleet.commands.issuing import MAX_TTL_S, command_id_of
+from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.facts import timestamp
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, lifecycle_pb2
 
-#: Steps that the node does, if its owner named a program for them.
-BY_NODE: Final = frozenset({
+#: Steps that run on the node, if the node's owner has configured a program for them.
+NODE_STEPS: Final = frozenset({
     lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED, lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED,
 })  # fmt: skip
 
 
-def command_for(
-    node: str, step: lifecycle_pb2.DecommissionStep, began: int, controller: str, now_ms: int
+def build_step_command(
+    node: str, step: lifecycle_pb2.DecommissionStep, start_ms: int, controller: str, now_ms: int
 ) -> facts_pb2.CommandFact:
-    """Returns the command that asks a node to do a step. Each step of a decommissioning has one command, whichever
-    controller issues it.
+    """Builds the command that asks a node to run a decommissioning step.
+
+    The command ID is deterministic, so controllers that issue the same step create the same command.
+
+    Args:
+        node: The ID of the node that is being decommissioned.
+        step: The step to run.
+        start_ms: When decommissioning started. Distinguishes this attempt from earlier attempts.
+        controller: The ID of the issuing controller.
+        now_ms: The issue time, in milliseconds since the epoch.
     """
     return facts_pb2.CommandFact(
-        command_id=command_id_of(f"node:{node}", f"decommissioning {began} {step}"),
+        command_id=derive_command_id(f"node:{node}", f"decommissioning {start_ms} {step}"),
         action=command_pb2.Action(complete_step=command_pb2.CompleteStep(step=step)),
         semantics=command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
         nodes=[node],
@@ -32,14 +40,14 @@ def command_for(
         expire_time=timestamp(now_ms + MAX_TTL_S * 1000),
         issuing_controller=controller,
         target_count=1,
-        reason="the node is decommissioned",
+        reason="the node is being decommissioned",
     )
 
 
-def evidence_in(delivery: command_pb2.Delivery) -> dict[str, str]:
+def extract_evidence(delivery: command_pb2.Delivery) -> dict[str, str]:
     """Returns the evidence that a node reported for a completed step."""
-    reported = MessageToDict(delivery.output)
+    output = MessageToDict(delivery.output)
     return {
         "command": delivery.command_id,
-        **{name: str(value) for name, value in reported.items()},
+        **{name: str(value) for name, value in output.items()},
     }

@@ -1,12 +1,14 @@
-"""Decides the next step for each command at each node: record, send, request a cancellation, or wait.
+"""Decides the next step of every command delivery: record it, send it, request cancellation, or wait.
 
-The dispatcher in `controller/nodelink` carries out the effects. For each batch of inputs it first writes all `Record`s
-in a commit, and performs the other effects only when the commit is durable. So nothing is sent before its record is
-durable. After a crash in between, a command may be recorded as sent although it was not; an at-most-once command is
-then not sent again.
+Invariant: a command is never sent before its dispatch is durably recorded. The deliverer only returns effects. The
+dispatcher in `controller/nodelink` commits all `RecordDelivery` effects of a batch before it performs the others.
 
-Inputs only queue the nodes that they concern. When a node has its turn (`window.py`), all its deliveries take their
-next step, the oldest first. So a command that overtakes a larger one keeps the order at each node.
+For example, suppose that the leader records DISPATCHED and then crashes. The next leader cannot know whether the
+command was sent. It resends an at-least-once command, and marks an at-most-once command INDETERMINATE.
+
+Most inputs only enqueue the affected nodes. When a node gets its turn (see `window.py`), all of its deliveries advance,
+oldest first. A command with few targets can therefore overtake a command with many targets without changing the order
+at any node. This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -16,60 +18,60 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from controller.fleet.commands.delivery import (
-    ANSWERS,
+    ANSWER_TRIGGERS,
     MUST_NOT_CHANGE,
     Delivery,
     DeliveryState,
+    DeliveryTarget,
+    DeliveryTrigger,
     Semantics,
-    Target,
-    Trigger,
     advance,
 )
 from controller.fleet.commands.inputs import (
     Answered,
     CancelSeen,
     CommandSeen,
-    Input,
+    DelivererInput,
     LinkClosed,
     LinkOpened,
-    Recorded,
+    RecordedDelivery,
 )
 from controller.fleet.commands.messages import CommandForNodes
-from controller.fleet.commands.window import CommandKey, Window
+from controller.fleet.commands.window import CommandKey, DeliveryWindow
 
-#: Most commands that are sent to one node and not answered yet. This is below the agent's own queue limit, so that the
-#: agent does not refuse commands, and enough to use a satellite link fully.
+#: Maximum number of unanswered commands per node. Lower than the agent's queue limit, so that the agent does not reject
+#: commands, but high enough to saturate a satellite link.
 MAX_IN_FLIGHT_PER_NODE = 32
 
-#: Turns and effects after which a tick ends. Their commit is short, so a new command and other writes soon get theirs.
+#: Maximum number of node turns or effects per tick. Keeps commits small, so that other writes are not delayed.
 MAX_WORK_PER_TICK = 256
 
 
-#: Shortest time between sendings over a link that reconnects often.
+#: Minimum interval between resends to a node whose link is flapping.
 RESEND_AFTER_RELINK_MS = 2_000
 
-#: Mean interval at which a waiting command rechecks whether its node may be changed. Its owner can allow it at any
-#: time.
+#: Average interval at which a blocked command rechecks whether changes to its node are allowed. The node's owner can
+#: allow changes at any time.
 PERMISSION_RECHECK_MS = 20_000
 
-#: Outdated timers are removed when there are more than `MAX_TIMERS_IDLE` plus `TIMERS_PER_DELIVERY` for each open
-#: delivery. A delivery has timers for its expiry and its next sending, and some outdated ones.
+#: Stale timers are purged when the timer count exceeds `MAX_TIMERS_IDLE` plus `TIMERS_PER_DELIVERY` per open delivery.
+#: A delivery has an expiry timer, a send timer, and possibly a few stale timers.
 TIMERS_PER_DELIVERY = 4
 MAX_TIMERS_IDLE = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
-    """Effect: write the present state of the delivery to the log."""
+class RecordDelivery:
+    """Effect: write the current delivery state to the event log."""
 
     delivery: Delivery
 
 
 @dataclass(frozen=True, slots=True)
 class SendCommand:
-    """Effect: send a command to a node, over this link only."""
+    """Effect: send a command to a node, but only over the link identified by `link_id`."""
 
-    target: Target
+    target: DeliveryTarget
     link_id: bytes
     command: CommandForNodes
     attempt: int
@@ -79,45 +81,48 @@ class SendCommand:
 class SendCancel:
     """Effect: ask a node to cancel a command."""
 
-    target: Target
+    target: DeliveryTarget
 
 
 @dataclass(frozen=True, slots=True)
 class AcknowledgeAnswer:
     """Effect: confirm to a node that its answer is durable."""
 
-    target: Target
+    target: DeliveryTarget
 
 
-Effect = Record | SendCommand | SendCancel | AcknowledgeAnswer
+Effect = RecordDelivery | SendCommand | SendCancel | AcknowledgeAnswer
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenDelivery:
     """A delivery that has not reached a terminal state."""
 
     command: CommandForNodes
     delivery: Delivery
     is_recorded: bool
     cancel_requested: bool
-    #: The links over which the command and its cancel were sent last.
+    #: The links over which the command and its cancellation were last sent.
     link_id: bytes | None = None
     cancel_link_id: bytes | None = None
-    #: When the node needs a turn for this delivery, other than for its expiry.
+    #: When to retry sending the command. Expiry has a separate timer.
     due_ms: int = 0
 
 
 class Deliverer:
-    """The open deliveries of one leadership.
+    """Tracks the open deliveries during one leadership term.
 
-    `fencing_token` identifies the leadership. `rewound_ms` is when the log restarted after it was set back, or None if
-    it never was; for commands older than that, the record of a dispatch may be lost. `takes` tells whether a new
-    command may be sent to a node, given the domain, the node and the kind of action. `is_returning` tells whether a
-    node has a link that is locked until its backlog is reconciled. `admits` tells whether the admission policy admits
-    the software that a command names.
-
-    `has_recovered` is False while lost events may still come back to a log that was set back. Until then only a node's
-    answer ends a delivery. When this changes, a new deliverer must be created.
+    Args:
+        fencing_token: Identifies the leadership term.
+        rewound_ms: When the event log restarted after a rollback, or None if it was never rolled back. Older commands
+            may have lost their dispatch records.
+        chance: Returns a random number in [0, 1), for jitter.
+        accepts_action: Given a domain, a node and an action kind, returns whether the node accepts such a command.
+        is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
+        may_change: Returns whether constraints and freezes currently allow a command to change a node.
+        has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
+            finish a delivery. Create a new deliverer when this value changes.
+        admits: Returns whether the admission policy allows the software that a command refers to.
     """
 
     def __init__(
@@ -125,7 +130,7 @@ class Deliverer:
         fencing_token: int,
         rewound_ms: int | None,
         chance: Callable[[], float],
-        takes: Callable[[str, str, str], bool] = lambda domain, node, action: True,
+        accepts_action: Callable[[str, str, str], bool] = lambda domain, node, action: True,
         is_returning: Callable[[str], bool] = lambda node: False,
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
         *,
@@ -133,56 +138,56 @@ class Deliverer:
         admits: Callable[[CommandForNodes], bool] = lambda command: True,
     ) -> None:
         self._has_recovered = has_recovered
-        self._takes = takes
+        self._takes = accepts_action
         self._admits = admits
         self._is_returning = is_returning
         self._may_change = may_change
         self._fencing_token = fencing_token
         self._rewound_ms = rewound_ms
         self._chance = chance
-        self._open: dict[Target, _Open] = {}
-        self._by_node: dict[str, dict[Target, _Open]] = {}
-        self._by_command: dict[CommandKey, dict[str, _Open]] = {}
+        self._open: dict[DeliveryTarget, _OpenDelivery] = {}
+        self._by_node: dict[str, dict[DeliveryTarget, _OpenDelivery]] = {}
+        self._by_command: dict[CommandKey, dict[str, _OpenDelivery]] = {}
         self._links: dict[str, LinkOpened] = {}
-        self._window = Window()
-        self._ended: dict[Target, Delivery] = {}
-        self._timers: list[tuple[int, Target]] = []
+        self._window = DeliveryWindow()
+        self._ended: dict[DeliveryTarget, Delivery] = {}
+        self._timers: list[tuple[int, DeliveryTarget]] = []
 
     def committed(self) -> None:
-        """Notes that all records so far are in the log. Later inputs contain them."""
+        """Marks all emitted records as committed. Subsequent inputs must reflect those records."""
         self._ended.clear()
 
     def open_count(self) -> int:
         """Returns the number of deliveries that are not terminal."""
         return len(self._open)
 
-    def is_open(self, target: Target) -> bool:
-        """Tells whether a delivery is known here and not terminal. Its answer then needs no `recorded`."""
+    def is_open(self, target: DeliveryTarget) -> bool:
+        """Returns whether a delivery is tracked and not terminal. If so, `Answered.recorded` may be None."""
         return target in self._open
 
-    def link_ids(self) -> dict[Target, bytes | None]:
-        """Returns the link over which each open delivery was sent last, for a deliverer that replaces this one."""
+    def link_ids(self) -> dict[DeliveryTarget, bytes | None]:
+        """Returns the link over which each open delivery was last sent, for use by a replacement deliverer."""
         return {target: tracked.link_id for target, tracked in self._open.items()}
 
     def has_served(self, node: str, link_id: bytes, now_ms: int) -> bool:
-        """Tells whether a link is known here, its node has had its turn, and no command is about to be sent again."""
+        """Returns whether the node has had its turn on the given link and has no resend scheduled."""
         link = self._links.get(node)
         if link is None or link.link_id != link_id or self._window.is_waiting(node):
             return False
         return not any(
-            each.delivery.state is DeliveryState.DISPATCHED
-            and each.link_id != link_id
-            and each.due_ms > now_ms
-            for each in self._by_node.get(node, {}).values()
+            tracked.delivery.state is DeliveryState.DISPATCHED
+            and tracked.link_id != link_id
+            and tracked.due_ms > now_ms
+            for tracked in self._by_node.get(node, {}).values()
         )
 
     def next_due_ms(self) -> int | None:
         """Returns when `tick` must be called next, in milliseconds since the epoch; None if no timer is set."""
         times_ms = (self._window.next_turn_ms(), self._timers[0][0] if self._timers else None)
-        return min((each for each in times_ms if each is not None), default=None)
+        return min((time_ms for time_ms in times_ms if time_ms is not None), default=None)
 
-    def step(self, event: Input, now_ms: int) -> list[Effect]:
-        """Handles an input, and returns the effects that need no turn. `tick` must follow."""
+    def step(self, event: DelivererInput, now_ms: int) -> list[Effect]:
+        """Handles an input and returns its immediate effects. The caller must call `tick` afterwards."""
         match event:
             case CommandSeen():
                 return list(self._command_seen(event, now_ms))
@@ -199,7 +204,7 @@ class Deliverer:
         return []
 
     def tick(self, now_ms: int) -> list[Effect]:
-        """Gives nodes their turns, as far as the window allows, and returns the effects."""
+        """Processes as many queued nodes as the delivery window allows, and returns the resulting effects."""
         while self._timers and self._timers[0][0] <= now_ms:
             _, target = heapq.heappop(self._timers)
             if target in self._open:
@@ -215,7 +220,7 @@ class Deliverer:
     def _command_seen(self, command_seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
         command = command_seen.command
         for node in command.nodes:
-            target = Target(command.domain, command.command_id, node)
+            target = DeliveryTarget(command.domain, command.command_id, node)
             recorded = command_seen.recorded.get(node)
             has_ended = target in self._ended or (recorded and recorded.delivery.is_terminal)
             if has_ended or target in self._open:
@@ -223,24 +228,26 @@ class Deliverer:
             if not self._has_recovered and self._may_have_lost(command, recorded):
                 continue
             delivery = recorded.delivery if recorded else Delivery(target, update_ms=now_ms)
-            tracked = _Open(command, delivery, recorded is not None, command_seen.cancel_requested)
+            tracked = _OpenDelivery(
+                command, delivery, recorded is not None, command_seen.cancel_requested
+            )
             tracked.link_id = recorded.link_id if recorded else None
             self._track(tracked)
             if self._is_unconfirmed(command, recorded):
-                yield from self._transition(tracked, Trigger.DISPATCH_UNCONFIRMED, now_ms)
+                yield from self._transition(tracked, DeliveryTrigger.DISPATCH_UNCONFIRMED, now_ms)
             else:
                 self._window.enqueue(target)
 
-    def _is_unconfirmed(self, command: CommandForNodes, recorded: Recorded | None) -> bool:
-        """Tells whether an at-most-once command may have been sent without a record by this leadership."""
+    def _is_unconfirmed(self, command: CommandForNodes, recorded: RecordedDelivery | None) -> bool:
+        """Returns whether an at-most-once command may already have been sent in an earlier leadership term."""
         if command.semantics is not Semantics.AT_MOST_ONCE:
             return False
         if recorded is not None and recorded.delivery.state is DeliveryState.DISPATCHED:
             return not recorded.by_this_leadership
         return self._may_have_lost(command, recorded)
 
-    def _may_have_lost(self, command: CommandForNodes, recorded: Recorded | None) -> bool:
-        """Tells whether records of a delivery may have been lost when the log was set back."""
+    def _may_have_lost(self, command: CommandForNodes, recorded: RecordedDelivery | None) -> bool:
+        """Returns whether a rollback of the event log may have lost records of this delivery."""
         if self._rewound_ms is None or command.stamp_ms >= self._rewound_ms:
             return False
         return recorded is None or not recorded.by_this_incarnation
@@ -248,83 +255,86 @@ class Deliverer:
     def _link_opened(self, link: LinkOpened) -> None:
         self._links[link.node] = link
         for command_id in link.held_commands:
-            tracked = self._open.get(Target(link.domain, command_id, link.node))
+            tracked = self._open.get(DeliveryTarget(link.domain, command_id, link.node))
             if tracked is not None and tracked.delivery.state is DeliveryState.DISPATCHED:
                 tracked.link_id = link.link_id
         self._enqueue(link.node)
 
     def _enqueue(self, node: str) -> None:
-        """Lets a node wait for a turn in the shortest queue among its commands, if it has any."""
+        """Adds a node with open deliveries to the shortest of its commands' queues."""
         if targets := self._by_node.get(node):
             self._window.enqueue(min(targets, key=self._window.queue_length))
 
     def _answered(self, answered: Answered, now_ms: int) -> Iterator[Effect]:
-        trigger = ANSWERS.get(answered.answer.state)
+        trigger = ANSWER_TRIGGERS.get(answered.answer.state)
         if trigger is None:
             return
-        delivery = self._open.get(answered.target)
-        current = delivery.delivery if delivery is not None else self._ended.get(answered.target)
+        tracked = self._open.get(answered.target)
+        current = tracked.delivery if tracked is not None else self._ended.get(answered.target)
         current = current or answered.recorded
         if current is None:
             return
-        moved = advance(current, trigger, now_ms, answer=answered.answer)
-        if moved is not None:
-            if delivery is not None:
-                self._untrack(delivery)
-            self._ended[answered.target] = moved
-            yield Record(moved)
+        updated = advance(current, trigger, now_ms, answer=answered.answer)
+        if updated is not None:
+            if tracked is not None:
+                self._untrack(tracked)
+            self._ended[answered.target] = updated
+            yield RecordDelivery(updated)
         yield AcknowledgeAnswer(answered.target)
         self._enqueue(answered.target.node)
 
-    # The turn of a node.
+    # Per-node processing.
 
     def _end_overdue(self, node: str, now_ms: int) -> Iterator[Effect]:
-        """Ends the deliveries to a node that have expired, or were cancelled before they were sent."""
+        """Finishes the node's deliveries that have expired or were cancelled before dispatch."""
         for tracked in list(self._by_node.get(node, {}).values()):
             if now_ms >= tracked.command.expire_ms:
                 is_forbidden = tracked.delivery.reason == MUST_NOT_CHANGE
-                trigger = Trigger.EXPIRY_FORBIDDEN if is_forbidden else Trigger.EXPIRY
+                trigger = (
+                    DeliveryTrigger.EXPIRY_FORBIDDEN if is_forbidden else DeliveryTrigger.EXPIRY
+                )
                 yield from self._transition(tracked, trigger, now_ms)
             elif tracked.cancel_requested:
-                yield from self._transition(tracked, Trigger.CANCEL, now_ms)
+                yield from self._transition(tracked, DeliveryTrigger.CANCEL, now_ms)
 
     def _send_due(self, node: str, now_ms: int) -> Iterator[Effect]:
-        """Sends what is due to a node, oldest first, up to the limit for unanswered commands."""
-        deliveries, linked = list(self._by_node.get(node, {}).values()), self._links.get(node)
+        """Sends the node's due commands, oldest first, up to the in-flight limit."""
+        deliveries, node_link = list(self._by_node.get(node, {}).values()), self._links.get(node)
         free_slots = 0
-        if linked is not None:
-            in_flight = sum(tracked.link_id == linked.link_id for tracked in deliveries)
+        if node_link is not None:
+            in_flight = sum(tracked.link_id == node_link.link_id for tracked in deliveries)
             free_slots = MAX_IN_FLIGHT_PER_NODE - in_flight
         for tracked in deliveries:
-            link = linked if linked and linked.domain == tracked.command.domain else None
+            link = node_link if node_link and node_link.domain == tracked.command.domain else None
             if now_ms >= tracked.command.expire_ms:
                 continue
             if tracked.cancel_requested:
                 yield from self._send_cancel(tracked, link)
             elif link is not None and tracked.link_id == link.link_id:
-                continue  # Neither the link nor the agent drops a command.
+                continue  # Already sent over this link, which is reliable.
             elif link is None or free_slots <= 0:
                 yield from self._note_waiting(tracked, link, now_ms)
             elif self._is_too_soon(tracked, now_ms):
-                free_slots = 0  # It may not have arrived, and later commands must not overtake it.
+                # This command may have been lost, and later commands must not overtake it.
+                free_slots = 0
             else:
                 yield from self._send(tracked, link, now_ms)
                 free_slots -= tracked.link_id == link.link_id
 
-    def _send_cancel(self, tracked: _Open, link: LinkOpened | None) -> Iterator[Effect]:
+    def _send_cancel(self, tracked: _OpenDelivery, link: LinkOpened | None) -> Iterator[Effect]:
         was_sent = tracked.delivery.state is DeliveryState.DISPATCHED
         if was_sent and link is not None and tracked.cancel_link_id != link.link_id:
             tracked.cancel_link_id = link.link_id
             yield SendCancel(tracked.delivery.target)
 
     def _note_waiting(
-        self, tracked: _Open, link: LinkOpened | None, now_ms: int
+        self, tracked: _OpenDelivery, link: LinkOpened | None, now_ms: int
     ) -> Iterator[Effect]:
-        """Records a command that cannot be sent in its first turn, so that its issuer sees why it waits."""
+        """Records why a new command cannot be sent yet, so that the issuer can see the reason."""
         if tracked.is_recorded:
             return
         if self._is_blocked(tracked):
-            yield from self._transition(tracked, Trigger.NODE_ISOLATED, now_ms)
+            yield from self._transition(tracked, DeliveryTrigger.NODE_ISOLATED, now_ms)
         elif link is not None:
             yield from self._wait(tracked, "WAITS_FOR_EARLIER_COMMANDS")
         elif self._is_returning(tracked.delivery.target.node):
@@ -332,8 +342,8 @@ class Deliverer:
         else:
             yield from self._wait(tracked, "NODE_NOT_LINKED")
 
-    def _is_too_soon(self, tracked: _Open, now_ms: int) -> bool:
-        """Tells whether a command must be sent again, but was sent just now. If so, sets its timer."""
+    def _is_too_soon(self, tracked: _OpenDelivery, now_ms: int) -> bool:
+        """Postpones a resend if the command was sent very recently. Returns whether the resend was postponed."""
         sent_ms = tracked.delivery.update_ms
         is_too_soon = (
             tracked.delivery.state is DeliveryState.DISPATCHED
@@ -344,7 +354,7 @@ class Deliverer:
             self._set_due(tracked, sent_ms + RESEND_AFTER_RELINK_MS)
         return is_too_soon
 
-    def _send(self, tracked: _Open, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
+    def _send(self, tracked: _OpenDelivery, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
         """Sends a command, unless its semantics, the node's state or a policy forbid it."""
         command, target = tracked.command, tracked.delivery.target
         is_first = tracked.delivery.state is DeliveryState.PENDING
@@ -352,55 +362,57 @@ class Deliverer:
         if (tracked.due_ms > now_ms) if is_first else not may_repeat:
             return
         if is_first and self._is_blocked(tracked):
-            yield from self._transition(tracked, Trigger.NODE_ISOLATED, now_ms)
+            yield from self._transition(tracked, DeliveryTrigger.NODE_ISOLATED, now_ms)
         elif not self._admits(command):
-            # One that was sent before is not sent again, and waits for its answer.
-            yield from self._transition(tracked, Trigger.NOT_ADMITTED, now_ms)
+            # A command that is already dispatched is not resent, but keeps waiting for its answer.
+            yield from self._transition(tracked, DeliveryTrigger.NOT_ADMITTED, now_ms)
         elif is_first and command.needs_permission and not self._may_change(command, target.node):
-            # Jitter spreads the rechecks of a command's nodes.
+            # Add jitter so that the command's targets are not all rechecked at the same time.
             self._set_due(tracked, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance())))
             yield from self._wait(tracked, MUST_NOT_CHANGE)
         else:
-            trigger = Trigger.DISPATCH if is_first else Trigger.RESEND
+            trigger = DeliveryTrigger.DISPATCH if is_first else DeliveryTrigger.RESEND
             yield from self._transition(tracked, trigger, now_ms)
             tracked.link_id = link.link_id
             self._window.take(target, now_ms)
             yield SendCommand(target, link.link_id, command, tracked.delivery.attempts)
 
-    def _is_blocked(self, tracked: _Open) -> bool:
-        """Tells whether the node takes no new command of this kind."""
+    def _is_blocked(self, tracked: _OpenDelivery) -> bool:
+        """Returns whether the node's lifecycle state forbids new commands of this kind."""
         target = tracked.delivery.target
         action = tracked.command.action.WhichOneof("action") or ""
         return not self._takes(target.domain, target.node, action)
 
     # Bookkeeping.
 
-    def _wait(self, delivery: _Open, reason: str) -> Iterator[Effect]:
-        if delivery.delivery.reason != reason:
-            delivery.delivery = replace(delivery.delivery, reason=reason)
-            delivery.is_recorded = True
-            yield Record(delivery.delivery)
+    def _wait(self, tracked: _OpenDelivery, reason: str) -> Iterator[Effect]:
+        if tracked.delivery.reason != reason:
+            tracked.delivery = replace(tracked.delivery, reason=reason)
+            tracked.is_recorded = True
+            yield RecordDelivery(tracked.delivery)
 
-    def _transition(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
-        moved = advance(delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token)
-        if moved is None or (moved.is_terminal and not self._has_recovered):
+    def _transition(
+        self, tracked: _OpenDelivery, trigger: DeliveryTrigger, now_ms: int
+    ) -> Iterator[Effect]:
+        updated = advance(tracked.delivery, trigger, now_ms, fencing_token=self._fencing_token)
+        if updated is None or (updated.is_terminal and not self._has_recovered):
             return
-        delivery.delivery = moved
-        delivery.is_recorded = True
-        if moved.is_terminal:
-            self._untrack(delivery)
-            self._ended[moved.target] = moved
-        yield Record(moved)
+        tracked.delivery = updated
+        tracked.is_recorded = True
+        if updated.is_terminal:
+            self._untrack(tracked)
+            self._ended[updated.target] = updated
+        yield RecordDelivery(updated)
 
-    def _track(self, delivery: _Open) -> None:
-        target = delivery.delivery.target
-        self._open[target] = delivery
-        self._by_node.setdefault(target.node, {})[target] = delivery
-        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = delivery
-        self._wake_at(delivery.command.expire_ms, target)
+    def _track(self, tracked: _OpenDelivery) -> None:
+        target = tracked.delivery.target
+        self._open[target] = tracked
+        self._by_node.setdefault(target.node, {})[target] = tracked
+        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = tracked
+        self._wake_at(tracked.command.expire_ms, target)
 
-    def _untrack(self, delivery: _Open) -> None:
-        target = delivery.delivery.target
+    def _untrack(self, tracked: _OpenDelivery) -> None:
+        target = tracked.delivery.target
         command = (target.domain, target.command_id)
         self._window.release(target)
         del self._open[target]
@@ -411,20 +423,20 @@ class Deliverer:
         if not self._by_command[command]:
             del self._by_command[command]
 
-    def _set_due(self, tracked: _Open, due_ms: int) -> None:
+    def _set_due(self, tracked: _OpenDelivery, due_ms: int) -> None:
         if tracked.due_ms != due_ms:
             tracked.due_ms = due_ms
             self._wake_at(due_ms, tracked.delivery.target)
 
-    def _wake_at(self, due_ms: int, target: Target) -> None:
-        """Sets a timer. Outdated timers are removed in bulk when they become too many."""
+    def _wake_at(self, due_ms: int, target: DeliveryTarget) -> None:
+        """Sets a timer, first purging stale timers if too many have accumulated."""
         if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_PER_DELIVERY * len(self._open):
             self._timers = [
-                (time_ms, delivery.delivery.target)
-                for delivery in self._open.values()
+                (time_ms, tracked.delivery.target)
+                for tracked in self._open.values()
                 for time_ms in {
-                    delivery.command.expire_ms,
-                    delivery.due_ms or delivery.command.expire_ms,
+                    tracked.command.expire_ms,
+                    tracked.due_ms or tracked.command.expire_ms,
                 }
             ]
             heapq.heapify(self._timers)

@@ -1,7 +1,7 @@
-"""The state machine for the delivery of a command to one node: states, transitions, and the reason for each transition.
+"""The state machine for delivering a command to one node.
 
-Two missing transitions guarantee at-most-once delivery: none leads from DISPATCHED back to PENDING, and RESEND is
-triggered only for at-least-once commands.
+At-most-once delivery follows from two rules: no transition leads from DISPATCHED back to PENDING, and RESEND is only
+triggered for at-least-once commands.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from google.protobuf.struct_pb2 import Struct
 
 from souverix.state_machine import Transition, Transitions
 
-#: The reason of a delivery that waits until its node may be changed, or has expired before.
+#: Reason code for a delivery that is blocked by a constraint or freeze, or that expired while blocked.
 MUST_NOT_CHANGE: Final = "NODE_MUST_NOT_CHANGE"
 
 
 class DeliveryState(enum.IntEnum):
-    """The state of a delivery. The numbers are those of the protocol."""
+    """The state of a delivery. Values match the protobuf enum."""
 
     PENDING = 1
     DISPATCHED = 2
@@ -32,39 +32,38 @@ class DeliveryState(enum.IntEnum):
 
 
 class Semantics(enum.IntEnum):
-    """How often a command may reach a node. The numbers are those of the protocol."""
+    """The delivery guarantee of a command. Values match the protobuf enum."""
 
     AT_MOST_ONCE = 1
     AT_LEAST_ONCE = 2
 
 
-class Trigger(enum.Enum):
+class DeliveryTrigger(enum.Enum):
     """The events that change the state of a delivery."""
 
-    DISPATCH = "the node can be reached"
-    RESEND = "a command that may be repeated has no answer, and may have been lost"
-    NODE_SUCCEEDED = "the node did it"
-    NODE_FAILED = "the node tried and failed"
-    NODE_EXPIRED = "the node found it expired"
-    NODE_CANCELLED = "the node stopped it"
-    NODE_REJECTED = "the node refused it"
-    EXPIRY = "its time is over"
-    EXPIRY_FORBIDDEN = "its time is over, and the node must not be changed yet"
-    CANCEL = "a cancel was asked for"
-    NODE_ISOLATED = "the node is isolated, and the command would do more than look"
-    NOT_ADMITTED = "the supply policy does not admit the software that the command names"
-    DISPATCH_UNCONFIRMED = (
-        "the record of an at-most-once dispatch is of an earlier leader, or was lost with the log"
-    )
+    DISPATCH = "the node is reachable"
+    RESEND = "an unanswered at-least-once command may have been lost"
+    NODE_SUCCEEDED = "the node reported success"
+    NODE_FAILED = "the node reported failure"
+    NODE_EXPIRED = "the node reported that the command had expired"
+    NODE_CANCELLED = "the node cancelled the command"
+    NODE_REJECTED = "the node rejected the command"
+    EXPIRY = "the command expired"
+    EXPIRY_FORBIDDEN = "the command expired while changes to the node were blocked"
+    CANCEL = "cancellation was requested"
+    NODE_ISOLATED = "the node is isolated and the command is not read-only"
+    NOT_ADMITTED = "the supply policy does not admit the command's software"
+    DISPATCH_UNCONFIRMED = "an at-most-once command may have been dispatched before a failover or an event log rollback"
 
 
-_S, _T = DeliveryState, Trigger
+_S, _T = DeliveryState, DeliveryTrigger
 
-#: States in which nothing more is sent. An answer that arrives in one is recorded as late, and resolves INDETERMINATE.
-TERMINAL: Final = frozenset(_S) - {_S.PENDING, _S.DISPATCHED}
+#: States in which the command is no longer sent. An answer that arrives in a terminal state is marked as late, and only
+#: changes the state if it is INDETERMINATE.
+TERMINAL_STATES: Final = frozenset(_S) - {_S.PENDING, _S.DISPATCHED}
 
 #: The trigger for each state that a node can report.
-ANSWERS: Final[dict[DeliveryState, Trigger]] = {
+ANSWER_TRIGGERS: Final[dict[DeliveryState, DeliveryTrigger]] = {
     _S.SUCCEEDED: _T.NODE_SUCCEEDED,
     _S.FAILED: _T.NODE_FAILED,
     _S.EXPIRED: _T.NODE_EXPIRED,
@@ -72,67 +71,71 @@ ANSWERS: Final[dict[DeliveryState, Trigger]] = {
     _S.REJECTED: _T.NODE_REJECTED,
 }
 
-#: All transitions. A trigger that has no entry for a state changes nothing.
-TRANSITIONS: Final[Transitions[DeliveryState, Trigger]] = {
+#: The transition table. A trigger that has no entry for the current state is ignored.
+TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
     (_S.PENDING, _T.DISPATCH): Transition(
-        _S.DISPATCHED, "recorded before the frame leaves, so that no crash can hide a sending"
+        _S.DISPATCHED, "the dispatch is recorded before the command is sent, so it survives a crash"
     ),
     (_S.PENDING, _T.EXPIRY): Transition(
-        _S.EXPIRED, "an expired command is not begun", reason="NOT_SENT"
+        _S.EXPIRED, "expired commands are not sent", reason="NOT_SENT"
     ),
     (_S.PENDING, _T.EXPIRY_FORBIDDEN): Transition(
-        _S.EXPIRED, "constraints or a freeze hold longer than the command", reason=MUST_NOT_CHANGE
+        _S.EXPIRED,
+        "a constraint or freeze blocked the command until it expired",
+        reason=MUST_NOT_CHANGE,
     ),
     (_S.PENDING, _T.CANCEL): Transition(
-        _S.CANCELLED, "the node never heard of it", reason="CANCELLED_BEFORE_DISPATCH"
+        _S.CANCELLED, "the command was never sent to the node", reason="CANCELLED_BEFORE_DISPATCH"
     ),
     (_S.PENDING, _T.NODE_ISOLATED): Transition(
         _S.REJECTED,
-        "a node in quarantine or out of service is not worked on",
+        "nodes that are quarantined or out of service must not be changed",
         reason="NODE_ISOLATED",
     ),
     (_S.PENDING, _T.NOT_ADMITTED): Transition(
         _S.REJECTED,
-        "the supply policy can change, and trust can end, while a command waits",
+        "the supply policy or the trusted keys changed while the command was queued",
         reason="VERSION_NOT_VERIFIED",
     ),
     (_S.PENDING, _T.DISPATCH_UNCONFIRMED): Transition(
         _S.INDETERMINATE,
-        "it is older than the rewind of the log, which may have lost the record of its dispatch",
+        "the command predates an event log rollback, which may have lost its dispatch record",
         reason="LOG_REWOUND",
     ),
     (_S.DISPATCHED, _T.RESEND): Transition(
         _S.DISPATCHED,
-        "the node's ledger drops repeats, so asking again does no harm",
+        "resending is safe because the node's ledger drops duplicates",
         reason="RESENT",
     ),
     (_S.DISPATCHED, _T.EXPIRY): Transition(
-        _S.EXPIRED, "after its expiry nobody waits for an answer", reason="NO_ANSWER"
+        _S.EXPIRED, "the node did not answer before the command expired", reason="NO_ANSWER"
     ),
     (_S.DISPATCHED, _T.DISPATCH_UNCONFIRMED): Transition(
         _S.INDETERMINATE,
-        "nothing tells whether the frame left before the leader ended, and it may not leave twice",
+        "the previous leader may have sent the command, and it must not be sent twice",
         reason="LEADER_CHANGED",
     ),
     **{
-        (waiting, answer): Transition(state, "the node's word on its own doing is the outcome")
+        (waiting, answer): Transition(state, "the result reported by the node is authoritative")
         for waiting in (_S.PENDING, _S.DISPATCHED)
-        for state, answer in ANSWERS.items()
+        for state, answer in ANSWER_TRIGGERS.items()
     },
     **{
-        (ended, answer): Transition(ended, "the outcome was told; the answer is kept beside it")
-        for ended in sorted(TERMINAL - {_S.INDETERMINATE})
-        for answer in ANSWERS.values()
+        (ended, answer): Transition(
+            ended, "the late result is recorded, but the final state does not change"
+        )
+        for ended in sorted(TERMINAL_STATES - {_S.INDETERMINATE})
+        for answer in ANSWER_TRIGGERS.values()
     },
     **{
         (_S.INDETERMINATE, answer): Transition(state, "a late result resolves the unknown outcome")
-        for state, answer in ANSWERS.items()
+        for state, answer in ANSWER_TRIGGERS.items()
     },
 }
 
 
-class Target(NamedTuple):
-    """One command at one node of one domain."""
+class DeliveryTarget(NamedTuple):
+    """Identifies a delivery: one command sent to one node."""
 
     domain: str
     command_id: str
@@ -140,7 +143,7 @@ class Target(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class CommandAnswer:
     """The result of a command as reported by a node."""
 
     state: DeliveryState
@@ -152,36 +155,40 @@ class Answer:
 class Delivery:
     """The delivery of a command to one node. Times are milliseconds since the epoch, by the deliverer's clock."""
 
-    target: Target
+    target: DeliveryTarget
     state: DeliveryState = DeliveryState.PENDING
     reason: str = ""
     attempts: int = 0
     dispatch_ms: int | None = None
     update_ms: int = 0
-    answer: Answer | None = None
-    #: True if the answer came after the terminal state.
+    answer: CommandAnswer | None = None
+    #: True if the answer arrived after the delivery had reached a terminal state.
     late: bool = False
-    #: The leadership that last sent the command; 0 if it was not sent.
+    #: The fencing token of the leader that last sent the command, or 0 if it was never sent.
     fencing_token: int = 0
 
     @property
     def is_terminal(self) -> bool:
-        """Tells whether the deliverer has finished with this delivery."""
-        return self.state in TERMINAL
+        """Whether the delivery has reached a terminal state."""
+        return self.state in TERMINAL_STATES
 
 
 def advance(
     delivery: Delivery,
-    trigger: Trigger,
+    trigger: DeliveryTrigger,
     now_ms: int,
     *,
     fencing_token: int = 0,
-    answer: Answer | None = None,
+    answer: CommandAnswer | None = None,
 ) -> Delivery | None:
-    """Returns the delivery after a trigger, or None if the trigger changes nothing.
+    """Applies a trigger and returns the updated delivery, or None if the trigger has no effect.
 
-    `fencing_token` is given with DISPATCH and RESEND, `answer` with the node's answers. Only the first answer is
-    recorded; a second one changes nothing.
+    Args:
+        delivery: The current delivery, which is not modified.
+        trigger: The event to apply.
+        now_ms: The current time, in milliseconds since the epoch.
+        fencing_token: The leader's fencing token, for DISPATCH and RESEND.
+        answer: The node's result, if the trigger reports one. Only the first answer is recorded.
     """
     transition = TRANSITIONS.get((delivery.state, trigger))
     if transition is None:

@@ -1,19 +1,19 @@
-"""What the deliverer is told: commands and cancels from the log, and the links and answers of nodes."""
+"""Inputs to the deliverer: commands and cancellations from the event log, link changes, and node answers."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from controller.fleet.commands.delivery import Answer, Delivery, Target
+from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryTarget
 from controller.fleet.commands.messages import CommandForNodes
 
 
 @dataclass(frozen=True, slots=True)
-class Recorded:
-    """A delivery as recorded in the log, and whether this leadership and this incarnation recorded it.
+class RecordedDelivery:
+    """A delivery from the event log, and whether the current leadership term and incarnation wrote it.
 
-    `link_id` names the link over which it was sent last, if that is known.
+    `link_id` identifies the link over which the command was last sent, if known.
     """
 
     delivery: Delivery
@@ -27,7 +27,7 @@ class CommandSeen:
     """Input: a command for nodes that this controller serves, with the recorded deliveries by node."""
 
     command: CommandForNodes
-    recorded: Mapping[str, Recorded]
+    recorded: Mapping[str, RecordedDelivery]
     cancel_requested: bool = False
 
 
@@ -41,7 +41,7 @@ class CancelSeen:
 
 @dataclass(frozen=True, slots=True)
 class LinkOpened:
-    """Input: a node of a domain can be reached over a link. The last fields are as in the agent's hello."""
+    """Input: a node has become reachable. `held_commands` contains the IDs of commands that its agent already has."""
 
     node: str
     domain: str
@@ -60,9 +60,9 @@ class LinkClosed:
 class Answered:
     """Input: a node reported the result of a command. `recorded` is the delivery in the log, or None."""
 
-    target: Target
-    answer: Answer
+    target: DeliveryTarget
+    answer: CommandAnswer
     recorded: Delivery | None
 
 
-Input = CommandSeen | CancelSeen | LinkOpened | LinkClosed | Answered
+DelivererInput = CommandSeen | CancelSeen | LinkOpened | LinkClosed | Answered

@@ -1,4 +1,4 @@
-"""Checks the request for a new command and creates its facts, one for each domain with targets."""
+"""Validates a new command and builds its records, one for each domain that has targets."""
 
 from __future__ import annotations
 
@@ -12,37 +12,36 @@ from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 
-#: Largest action. Every node keeps it in its ledger, and it must also pass over the slowest links.
+#: Maximum size of an action. Every target stores the action in its ledger, and may be behind a very slow link.
 MAX_ACTION_BYTES = 64 * 1024
 
 #: The action that only controllers send.
-INTERNAL = "complete_step"
+INTERNAL_ACTION = "complete_step"
 
-#: Longest payload of a ping.
+#: Maximum size of a ping payload.
 MAX_PING_BYTES = 1024
 
-#: Longest reason that the issuer can give.
+#: Maximum size of the issuer's reason.
 MAX_REASON_BYTES = 1024
 
-#: Longest policy version. The same limit applies where policies are declared.
+#: Maximum size of a policy version. Policy definitions have the same limit.
 MAX_VERSION_BYTES = 128
 
 DEFAULT_TTL_S = 300
 MAX_TTL_S = 30 * 24 * 3600
 
-#: Largest total size of one command's facts. They share a commit with other pending writes, and a commit has at most 1
-#: MiB.
+#: Maximum total size of a command's records. They share a commit, limited to 1 MiB, with other pending writes.
 MAX_COMMAND_BYTES = 448 * 1024
 
-#: Space for the other fields of an event: timestamp, context, term, request id, principal.
+#: Space reserved for the other event fields: timestamp, context, term, request ID and principal.
 EVENT_OVERHEAD_BYTES = 4 * 1024
 
-#: Hexadecimal digits of a command's id: 128 bits, so that two commands cannot get the same id by chance or on purpose.
+#: Length of a command ID in hex digits. 128 bits guard against accidental and deliberate collisions.
 ID_DIGITS = 32
 
 
-def command_id_of(principal: str, request_id: str) -> str:
-    """Returns the id of a command. The same request of the same principal gets the same id at every controller."""
+def derive_command_id(principal: str, request_id: str) -> str:
+    """Derives a command ID from the principal and request ID, so that a retry gets the same ID at any controller."""
     digest = hashlib.sha256()
     for part in (principal.encode(), request_id.encode()):
         digest.update(len(part).to_bytes(4, "big"))
@@ -50,7 +49,7 @@ def command_id_of(principal: str, request_id: str) -> str:
     return digest.hexdigest()[:ID_DIGITS]
 
 
-def facts_of(
+def build_command_facts(
     request: command_pb2.IssueCommandRequest,
     command_id: str,
     nodes_by_domain: Mapping[str, tuple[str, ...]],
@@ -59,16 +58,26 @@ def facts_of(
     traceparent: str = "",
     wait_ms: int = 0,
 ) -> dict[str, facts_pb2.CommandFact]:
-    """Returns one fact for each domain in `nodes_by_domain`, which maps domains to node ids. Raises `InvalidWrite`.
-    `traceparent` is the trace context that the later steps of the command join; empty if there is none. `wait_ms` is
-    how long schedules keep the command from its last target; the default ttl begins after it.
+    """Validates a request and builds one command record per target domain.
+
+    Args:
+        request: The client's request.
+        command_id: The ID shared by all of the records.
+        nodes_by_domain: The IDs of the target nodes, by domain.
+        controller: The ID of the issuing controller.
+        now_ms: The issue time, in milliseconds since the epoch.
+        traceparent: The trace context for the command's later spans, if any.
+        wait_ms: The longest delay that connection schedules cause for any target. It is added to the default TTL.
+
+    Raises:
+        InvalidWrite: If the request is invalid or the records are too large.
     """
     check_action(request.action)
-    ttl_ms = _ttl_ms(request, wait_ms)
+    ttl_ms = _resolve_ttl_ms(request, wait_ms)
     for name in ("reason", "override_constraints"):
         if len(getattr(request, name).encode()) > MAX_REASON_BYTES:
             raise InvalidWrite(f"{name} is longer than {MAX_REASON_BYTES} bytes")
-    total = sum(map(len, nodes_by_domain.values()))
+    target_count = sum(map(len, nodes_by_domain.values()))
     facts = {
         domain: facts_pb2.CommandFact(
             command_id=command_id,
@@ -78,7 +87,7 @@ def facts_of(
             issue_time=timestamp(now_ms),
             expire_time=timestamp(now_ms + ttl_ms),
             issuing_controller=controller,
-            target_count=total,
+            target_count=target_count,
             reason=request.reason,
             traceparent=traceparent,
             override_constraints=request.override_constraints,
@@ -88,27 +97,28 @@ def facts_of(
     sizes = [fact.ByteSize() for fact in facts.values()]
     if max(sizes) > MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES or sum(sizes) > MAX_COMMAND_BYTES:
         raise InvalidWrite(
-            f"action and target ids together are {sum(sizes)} bytes; at most {MAX_COMMAND_BYTES}, and "
-            f"{MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES} a domain, are allowed: issue the command in parts"
+            f"command is too large: the action and target IDs total {sum(sizes)} bytes (limit "
+            f"{MAX_COMMAND_BYTES} overall, {MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES} per domain); "
+            "split the targets across several commands"
         )
     return facts
 
 
 def check_action(action: command_pb2.Action) -> None:
-    """Rejects an action that no node could carry out. Raises `InvalidWrite`."""
+    """Raises `InvalidWrite` if an action is malformed, too large, or reserved for controllers."""
     kind = action.WhichOneof("action")
     if kind is None:
         action_names = ", ".join(
-            each for each in action.DESCRIPTOR.fields_by_name if each != INTERNAL
+            name for name in action.DESCRIPTOR.fields_by_name if name != INTERNAL_ACTION
         )
-        raise InvalidWrite(f"action: exactly one of {action_names} is to be given")
-    if kind == INTERNAL:
+        raise InvalidWrite(f"action: exactly one of {action_names} must be set")
+    if kind == INTERNAL_ACTION:
         raise InvalidWrite(
-            "action.complete_step: only a node's controller sends this, while the node is decommissioned"
+            "action.complete_step is reserved for controllers, which use it to decommission nodes"
         )
     if action.ByteSize() > MAX_ACTION_BYTES:
         raise InvalidWrite(
-            f"the action is {action.ByteSize()} bytes; at most {MAX_ACTION_BYTES} are allowed"
+            f"action is too large: {action.ByteSize()} bytes (limit {MAX_ACTION_BYTES})"
         )
     if len(action.ping.payload.encode()) > MAX_PING_BYTES:
         raise InvalidWrite(f"action.ping.payload is longer than {MAX_PING_BYTES} bytes")
@@ -118,27 +128,29 @@ def check_action(action: command_pb2.Action) -> None:
         _check_apply_config(action.apply_config)
 
 
-def _check_apply_config(apply: command_pb2.ApplyConfig) -> None:
-    if not (apply.policy or apply.components):
-        raise InvalidWrite("action.apply_config.components is required where no policy is named")
-    for name, component in apply.components.items():
+def _check_apply_config(config: command_pb2.ApplyConfig) -> None:
+    if not (config.policy or config.components):
+        raise InvalidWrite(
+            "action.apply_config.components is required unless a policy is specified"
+        )
+    for name, component in config.components.items():
         if not name:
             raise InvalidWrite("action.apply_config.components: every component needs a name")
         if not (component.HasField("document") or component.target_version or component.updater):
             raise InvalidWrite(
                 f"action.apply_config.components: {name[:80]!r} needs a document, a version or an updater"
             )
-    if apply.policy and not is_valid_id(apply.policy):
-        raise InvalidWrite(f"action.apply_config.policy {apply.policy[:80]!r} is no id")
-    if len(apply.policy_version.encode()) > MAX_VERSION_BYTES:
+    if config.policy and not is_valid_id(config.policy):
+        raise InvalidWrite(f"action.apply_config.policy {config.policy[:80]!r} is not a valid ID")
+    if len(config.policy_version.encode()) > MAX_VERSION_BYTES:
         raise InvalidWrite(
             f"action.apply_config.policy_version is longer than {MAX_VERSION_BYTES} bytes"
         )
-    if apply.policy_version and not apply.policy:
-        raise InvalidWrite("action.apply_config.policy_version names no policy")
+    if config.policy_version and not config.policy:
+        raise InvalidWrite("action.apply_config.policy_version requires action.apply_config.policy")
 
 
-def _ttl_ms(request: command_pb2.IssueCommandRequest, wait_ms: int) -> int:
+def _resolve_ttl_ms(request: command_pb2.IssueCommandRequest, wait_ms: int) -> int:
     if not request.HasField("ttl"):
         return min(DEFAULT_TTL_S * 1000 + wait_ms, MAX_TTL_S * 1000)
     ttl_ms: int = request.ttl.ToMilliseconds()

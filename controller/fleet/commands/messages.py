@@ -1,4 +1,4 @@
-"""Converts commands and deliveries to messages and back, and composes a command as clients see it from the facts."""
+"""Converts commands and deliveries to and from protobuf messages, and builds the API view of a command."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from controller.fleet.commands.delivery import (
-    ANSWERS,
-    TERMINAL,
-    Answer,
+    ANSWER_TRIGGERS,
+    TERMINAL_STATES,
+    CommandAnswer,
     Delivery,
     DeliveryState,
+    DeliveryTarget,
     Semantics,
-    Target,
 )
 from controller.fleet.facts import (
     Facts,
@@ -35,20 +35,19 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 
-#: Largest answer that a delivery event holds, so that one commit can hold hundreds of them. Larger results belong in a
-#: report.
+#: Maximum size of the output stored in a delivery event. Larger results belong in a report.
 MAX_ANSWER_BYTES = 64 * 1024
 
-#: Longest error text of a node that is kept: about one page.
+#: A node's error message is truncated to this length.
 MAX_ERROR_CHARACTERS = 4096
 
 #: Used as `error_message` if the node's output was too large to keep.
-OUTPUT_DROPPED = f"the node's output was larger than {MAX_ANSWER_BYTES} bytes and was not kept"
+OUTPUT_DROPPED = f"command output was discarded because it exceeds {MAX_ANSWER_BYTES} bytes"
 
 
 @dataclass(frozen=True, slots=True)
 class CommandForNodes:
-    """A command with its targets in one domain, as the delivering controller uses it."""
+    """A command and its target nodes in one domain."""
 
     domain: str
     command_id: str
@@ -60,38 +59,38 @@ class CommandForNodes:
     stamp_ms: int
     #: The trace context of the command; empty if there is none.
     traceparent: str = ""
-    #: As in `CommandFact`, if the command is an emergency. None: it is no emergency.
+    #: For an emergency command, the topmost domain whose freezes it overrides. None for other commands.
     override_domain: str | None = None
 
     @property
     def needs_permission(self) -> bool:
-        """Tells whether it must wait while a node must not be changed."""
+        """Whether the command must wait while changes to the node are blocked."""
         return changes_node(self.action)
 
     @property
     def obeys_constraints(self) -> bool:
-        """Tells whether it also waits for windows and other constraints. Otherwise it waits for freezes at most."""
+        """Whether maintenance windows and other constraints apply to the command, in addition to freezes."""
         is_update = self.action.WhichOneof("action") in ("apply_config", "apply_desired_state")
         return is_update and self.override_domain is None
 
 
 def changes_node(action: command_pb2.Action) -> bool:
-    """Tells whether an action changes a node. Every kind of action does, except the listed read-only ones."""
+    """Returns whether an action may modify the node. Any action that is not known to be read-only may do so."""
     return action.WhichOneof("action") not in ("ping", "refresh_inventory", "collect_logs")
 
 
-def subject_of_command(command_id: str) -> str:
-    """Returns the subject of a command. Its cancellation has the same subject."""
+def command_subject(command_id: str) -> str:
+    """Returns the event subject under which a command and its cancellation are stored."""
     return f"commands/{command_id}"
 
 
-def delivery_key(target: Target) -> Key[command_pb2.Delivery]:
-    """Returns the key that holds the delivery to one node."""
+def delivery_key(target: DeliveryTarget) -> Key[command_pb2.Delivery]:
+    """Returns the key of a delivery record."""
     return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 
 
 def command_from_fact(domain: str, fact: facts_pb2.CommandFact, stamp_ms: int) -> CommandForNodes:
-    """Returns the command that a fact of a domain describes."""
+    """Converts a domain's command record to the form that the deliverer uses."""
     semantics = (
         Semantics.AT_MOST_ONCE
         if fact.semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
@@ -138,11 +137,11 @@ def delivery_from_message(domain: str, message: command_pb2.Delivery) -> Deliver
     except ValueError:
         return None
     answer = None
-    if message.late_result or (not message.reason and state in TERMINAL):
+    if message.late_result or (not message.reason and state in TERMINAL_STATES):
         output = message.output if message.HasField("output") else None
-        answer = Answer(state, output, message.error_message)
+        answer = CommandAnswer(state, output, message.error_message)
     return Delivery(
-        Target(domain, message.command_id, message.node),
+        DeliveryTarget(domain, message.command_id, message.node),
         state,
         message.reason,
         message.attempts,
@@ -154,7 +153,7 @@ def delivery_from_message(domain: str, message: command_pb2.Delivery) -> Deliver
     )
 
 
-def answer_from_result(result: nodelink_pb2.CommandResult) -> Answer | None:
+def answer_from_result(result: nodelink_pb2.CommandResult) -> CommandAnswer | None:
     """Returns the node's answer, or None if the reported state is not known."""
     try:
         state = DeliveryState(result.state)
@@ -163,44 +162,47 @@ def answer_from_result(result: nodelink_pb2.CommandResult) -> Answer | None:
     error = result.error_message[:MAX_ERROR_CHARACTERS]
     output = result.output if result.HasField("output") else None
     if output is not None and output.ByteSize() > MAX_ANSWER_BYTES:
-        return Answer(state, None, error or OUTPUT_DROPPED)
+        return CommandAnswer(state, None, error or OUTPUT_DROPPED)
     if output is not None:
         remove_invalid(output)
-    return Answer(state, output, error)
+    return CommandAnswer(state, output, error)
 
 
 def wire_name(state: DeliveryState) -> str:
-    """Returns the name of a state in messages."""
+    """Returns the protobuf enum name of a delivery state."""
     return f"DELIVERY_STATE_{state.name}"
 
 
 #: Reason shown for a target about which the delivering controller has reported nothing yet.
-NOT_HEARD_OF = "NOT_CONFIRMED_BY_DELIVERING_CONTROLLER"
+UNCONFIRMED_REASON = "NOT_CONFIRMED_BY_DELIVERING_CONTROLLER"
 
-#: The numbers of the terminal states in messages.
-FINISHED = frozenset(int(state) for state in TERMINAL)
+#: The protobuf enum values of the terminal states.
+FINISHED = frozenset(int(state) for state in TERMINAL_STATES)
 
-_OUTCOMES = frozenset(map(int, ANSWERS))
-_KNOWN = frozenset(map(int, DeliveryState))
+_OUTCOMES = frozenset(map(int, ANSWER_TRIGGERS))
+_KNOWN_STATES = frozenset(map(int, DeliveryState))
 
 
 def command_facts(
     facts: Facts, command_id: str, also_in: Iterable[str] = ()
 ) -> Iterator[tuple[str, Write[facts_pb2.CommandFact]]]:
-    """Yields the command's fact in each domain that has targets, as far as known here. `also_in` names domains in which
-    the command is proposed and not committed yet.
+    """Yields (domain, write) for every locally known record of a command.
+
+    `also_in` lists additional domains to search, in which the command is proposed but not yet committed.
     """
-    subject = subject_of_command(command_id)
+    subject = command_subject(command_id)
     for domain in sorted({*domains_of(facts, subject), *also_in}):
         write = facts.winner(Key(domain, subject, COMMAND))
         if write is not None:
             yield domain, write
 
 
-def targets_of(facts: Facts, command_id: str, also_in: Iterable[str] = ()) -> list[Target]:
-    """Returns the targets of a command that are known here. Empty if the command is not known."""
+def list_targets(
+    facts: Facts, command_id: str, also_in: Iterable[str] = ()
+) -> list[DeliveryTarget]:
+    """Returns the locally known targets of a command, or an empty list if the command is unknown."""
     return [
-        Target(domain, command_id, node)
+        DeliveryTarget(domain, command_id, node)
         for domain, write in command_facts(facts, command_id, also_in)
         for node in write.body().nodes
     ]
@@ -211,8 +213,8 @@ def delivery_record(
 ) -> Write[command_pb2.Delivery] | None:
     """Returns the effective record of a delivery, or None if there is no record.
 
-    A restored controller can record INDETERMINATE before its parent returns the result that it had lost. That result is
-    the older of two concurrent writes, but takes precedence.
+    A controller that was restored from a backup may record INDETERMINATE before it recovers the real result from its
+    parent. The real result takes precedence, even though it is the older of the two concurrent writes.
     """
     winner = facts.winner(key)
     if winner is None or winner.event().delivery.state != command_pb2.DELIVERY_STATE_INDETERMINATE:
@@ -221,9 +223,10 @@ def delivery_record(
     return max(results, key=lambda write: write.stamp, default=winner)
 
 
-def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
-    """Returns the delivery to one node. It is pending if nothing is recorded here. What was open when its domain was
-    retired is indeterminate.
+def get_delivery(facts: Facts, target: DeliveryTarget) -> command_pb2.Delivery:
+    """Returns the status of a command's delivery to one node.
+
+    A delivery with no local record is PENDING. An unfinished delivery in a retired domain is INDETERMINATE.
     """
     record = delivery_record(facts, delivery_key(target))
     delivery = (
@@ -233,7 +236,7 @@ def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
             command_id=target.command_id,
             node=target.node,
             state=wire_name(DeliveryState.PENDING),
-            reason=NOT_HEARD_OF,
+            reason=UNCONFIRMED_REASON,
         )
     )
     if delivery.state not in FINISHED and is_retired(facts, target.domain):
@@ -241,44 +244,55 @@ def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
     return delivery
 
 
-def state_at(facts: Facts, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
-    """Returns the state of a delivery, without checking its answer. One that this release does not know is pending."""
+def get_delivery_state(facts: Facts, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
+    """Returns a delivery's state without validating its output. Unrecognized states are reported as PENDING."""
     write = delivery_record(facts, key)
     state = write.event().delivery.state if write else None
     if state not in FINISHED and is_retired(facts, key.domain):
         return command_pb2.DELIVERY_STATE_INDETERMINATE
-    return state if state is not None and state in _KNOWN else command_pb2.DELIVERY_STATE_PENDING
+    return (
+        state
+        if state is not None and state in _KNOWN_STATES
+        else command_pb2.DELIVERY_STATE_PENDING
+    )
 
 
-def view_of(
+def build_command_view(
     facts: Facts,
     command_id: str,
     also_in: Iterable[str] = (),
     sees: Callable[[str], bool] = lambda domain: True,
 ) -> command_pb2.Command | None:
-    """Returns the command, or None if it is not known in a domain that the reader `sees`. `also_in` is that of
-    `command_facts`.
+    """Builds the API view of a command, or returns None if it has no record that the caller may read.
+
+    Args:
+        facts: The replicated state to read.
+        command_id: The command to look up.
+        also_in: Additional domains in which the command is proposed but not yet committed.
+        can_read: Returns whether the caller may read a domain.
     """
-    parts = list(command_facts(facts, command_id, also_in))
-    visible = next((write for domain, write in parts if sees(domain)), None)
-    if visible is None:
+    domain_writes = list(command_facts(facts, command_id, also_in))
+    visible_write = next((write for domain, write in domain_writes if sees(domain)), None)
+    if visible_write is None:
         return None
-    # Another subtree may have given the same id to another command.
+    # A different command may have been issued with the same ID in another subtree.
     same_command = [
-        (domain, w) for domain, w in parts if w.request_digest == visible.request_digest
+        (domain, candidate)
+        for domain, candidate in domain_writes
+        if candidate.request_digest == visible_write.request_digest
     ]
-    subject = subject_of_command(command_id)
-    fact, principal = visible.body(), visible.principal
+    subject = command_subject(command_id)
+    fact, principal = visible_write.body(), visible_write.principal
     keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in same_command]
     cancels = [write for key in keys if sees(key.domain) and (write := facts.winner(key))]
     deliveries = [
-        delivery_key(Target(domain, command_id, node))
+        delivery_key(DeliveryTarget(domain, command_id, node))
         for domain, write in same_command
         for node in write.body().nodes
     ]
-    states = Counter(DeliveryState(state_at(facts, key)) for key in deliveries)
+    states = Counter(DeliveryState(get_delivery_state(facts, key)) for key in deliveries)
     states[DeliveryState.PENDING] += fact.target_count - len(deliveries)
-    finished = sum(states[state] for state in TERMINAL)
+    finished_count = sum(states[state] for state in TERMINAL_STATES)
     view = command_pb2.Command(
         name=subject,
         id=command_id,
@@ -292,39 +306,41 @@ def view_of(
             **{state.name.lower(): count for state, count in states.items()}
         ),
         target_count=fact.target_count,
-        finished_target_count=finished,
-        done=finished >= fact.target_count,
+        finished_target_count=finished_count,
+        done=finished_count >= fact.target_count,
         reason=fact.reason,
         override_constraints=fact.override_constraints,
-        etag=_etag(facts, [*keys, *deliveries]),
+        etag=_compute_etag(facts, [*keys, *deliveries]),
     )
     if cancels:
-        first = min(cancels, key=lambda write: write.stamp)
+        first_cancel = min(cancels, key=lambda write: write.stamp)
         view.cancel_requested = True
-        view.cancel_reason = first.body().reason
-        view.cancel_principal = first.principal
-        view.cancel_time.CopyFrom(timestamp(hlc_to_ms(first.stamp)))
+        view.cancel_reason = first_cancel.body().reason
+        view.cancel_principal = first_cancel.principal
+        view.cancel_time.CopyFrom(timestamp(hlc_to_ms(first_cancel.stamp)))
     return view
 
 
-def listed_commands(facts: Facts, covers: Callable[[str], bool]) -> list[tuple[int, str]]:
-    """Returns (timestamp, id) of the commands with targets in the covered domains, newest first."""
+def list_command_ids(facts: Facts, covers: Callable[[str], bool]) -> list[tuple[int, str]]:
+    """Returns (timestamp, ID) of every command with targets in a domain that `covers` accepts, newest first."""
     state = state_of(facts)
     domains = [d for d, kind in state.table.subjects if kind == "commands" and covers(d)]
-    newest: dict[str, int] = {}
-    for each_domain in domains:
-        for subject in state.subjects_of(each_domain, "commands"):
+    latest_stamps: dict[str, int] = {}
+    for domain in domains:
+        for subject in state.subjects_of(domain, "commands"):
             if subject.count("/") != 1:
                 continue
-            write = facts.winner(Key(each_domain, subject, COMMAND))
+            write = facts.winner(Key(domain, subject, COMMAND))
             if write is not None:
                 command_id = subject.partition("/")[2]
-                newest[command_id] = max(newest.get(command_id, 0), write.stamp)
-    return sorted(((stamp, command_id) for command_id, stamp in newest.items()), reverse=True)
+                latest_stamps[command_id] = max(latest_stamps.get(command_id, 0), write.stamp)
+    return sorted(
+        ((stamp, command_id) for command_id, stamp in latest_stamps.items()), reverse=True
+    )
 
 
-def _etag(facts: Facts, keys: Iterable[Key]) -> str:
-    """Returns a digest that changes with each write of these keys."""
+def _compute_etag(facts: Facts, keys: Iterable[Key]) -> str:
+    """Returns an etag that changes whenever any of the keys is written."""
     digest = hashlib.sha256()
     for key in keys:
         winner = facts.winner(key)

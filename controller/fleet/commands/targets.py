@@ -12,16 +12,15 @@ from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from souverix.v1 import command_pb2
 
-#: Most target nodes of one command. The largest zone has this many; larger commands are issued for one domain at a
-#: time.
+#: Maximum number of targets per command. This is the size of the largest supported zone.
 MAX_TARGETS = 10_000
 
-#: Most ids listed in an error text. The others are only counted.
-MAX_IDS_NAMED = 10
+#: Maximum number of IDs listed in an error message.
+MAX_IDS_IN_ERROR = 10
 
 
 def delivering_controller(table: AuthorityTable, domain: str) -> str | None:
-    """Returns the controller of the domain or of the nearest domain above that has one; None if none is known."""
+    """Returns the controller of a domain or, failing that, of its nearest ancestor. Returns None if none is known."""
     for ancestor in reversed(table.path_of(domain) or (domain,)):
         record = table.records.get(ancestor)
         if record is not None and record.controller:
@@ -30,90 +29,95 @@ def delivering_controller(table: AuthorityTable, domain: str) -> str | None:
 
 
 def delivered_domains(table: AuthorityTable, controller: str) -> frozenset[str]:
-    """Returns the domains to whose nodes a controller delivers."""
+    """Returns the domains whose nodes a controller serves."""
     return frozenset(d for d in table.records if delivering_controller(table, d) == controller)
 
 
-def resolve(
+def resolve_targets(
     state: FederationState, own_domain: str, targets: command_pb2.Targets
 ) -> dict[str, tuple[str, ...]]:
-    """Returns the ids of the target nodes by domain, both sorted.
+    """Returns the sorted IDs of the target nodes, by domain. The caller must already have applied the target filter.
 
-    The filter of `targets` must be applied already. Raises `InvalidWrite` if no targets, both kinds of targets, or too
-    many targets are given; `NotFound` if a target is not known here; `DomainOutOfScope` if a target is outside the subtree of
-    `own_domain`.
+    Raises:
+        InvalidWrite: If neither or both of `nodes` and `domain` are set, or there are too many targets.
+        NotFound: If a target is unknown to this controller.
+        OutOfReach: If a target is outside the subtree of `own_domain`, or has no controller.
     """
     if bool(targets.nodes) == bool(targets.domain):
-        raise InvalidWrite("targets: exactly one of nodes and domain is to be given")
+        raise InvalidWrite("targets: exactly one of nodes or domain must be set")
     nodes_by_domain = (
-        _nodes_of_list(state, own_domain, targets.nodes)
+        _resolve_node_ids(state, own_domain, targets.nodes)
         if targets.nodes
-        else _nodes_of_domain(state, own_domain, targets.domain, targets.include_subtree)
+        else _resolve_domain(state, own_domain, targets.domain, targets.include_subtree)
     )
-    check_count(sum(map(len, nodes_by_domain.values())))
+    check_target_count(sum(map(len, nodes_by_domain.values())))
     for domain in nodes_by_domain:
         if delivering_controller(state.authority, domain) is None:
             raise DomainOutOfScope(
-                f"domain {domain} has no controller that could deliver to its nodes", domain=domain
+                f"cannot deliver the command: domain {domain} has no controller", domain=domain
             )
     return nodes_by_domain
 
 
-def check_count(total: int) -> None:
-    """Raises `InvalidWrite` for more targets than a command can have."""
+def check_target_count(total: int) -> None:
+    """Raises `InvalidWrite` if a command has too many targets."""
     if total > MAX_TARGETS:
         raise InvalidWrite(
-            f"the command has {total} targets; at most {MAX_TARGETS} are allowed: issue it a domain at a time"
+            f"too many command targets: {total} (limit {MAX_TARGETS}); issue a separate command for "
+            "each domain"
         )
 
 
-def _nodes_of_list(
+def _resolve_node_ids(
     state: FederationState, own_domain: str, ids: Iterable[str]
 ) -> dict[str, tuple[str, ...]]:
     nodes_by_domain: dict[str, list[str]] = {}
-    unknown: list[str] = []
-    out_of_reach: list[str] = []
+    unknown_nodes: list[str] = []
+    out_of_scope: list[str] = []
     for node in sorted(set(ids)):
         subject = f"nodes/{node}"
         home = home_of(state, subject)
         if home is None or not exists(state, home.domain, subject):
-            unknown.append(node)
+            unknown_nodes.append(node)
         elif not state.authority.is_within(home.domain, own_domain):
             controller = delivering_controller(state.authority, home.domain)
-            out_of_reach.append(
+            out_of_scope.append(
                 f"{node} (domain {home.domain}, controller {controller or 'unknown'})"
             )
         else:
             nodes_by_domain.setdefault(home.domain, []).append(node)
-    if unknown:
+    if unknown_nodes:
         raise NotFound(
-            f"unknown here: {some_of(unknown, MAX_IDS_NAMED)}; create them, or ask a controller above that knows them",
-            nodes=",".join(unknown[:MAX_IDS_NAMED]),
+            f"target nodes not found: {some_of(unknown_nodes, MAX_IDS_IN_ERROR)}; create them, or issue the "
+            "command at an upstream controller if they belong to another subtree",
+            nodes=",".join(unknown_nodes[:MAX_IDS_IN_ERROR]),
         )
-    if out_of_reach:
+    if out_of_scope:
         raise DomainOutOfScope(
-            f"not in the subtree of {own_domain}: {some_of(out_of_reach, MAX_IDS_NAMED)}; issue the command there, "
-            "or at a controller above both",
-            nodes=",".join(out_of_reach[:MAX_IDS_NAMED]),
+            f"target nodes are not in the subtree of {own_domain}: "
+            f"{some_of(out_of_scope, MAX_IDS_IN_ERROR)}; issue the command at their controller or at a "
+            "common ancestor",
+            nodes=",".join(out_of_scope[:MAX_IDS_IN_ERROR]),
         )
     return {domain: tuple(nodes) for domain, nodes in sorted(nodes_by_domain.items())}
 
 
-def _nodes_of_domain(
+def _resolve_domain(
     state: FederationState, own_domain: str, domain: str, include_subtree: bool
 ) -> dict[str, tuple[str, ...]]:
     if domain in state.authority.retired:
         raise NotFound(f"domain {domain} is retired", domain=domain)
     if domain not in state.authority.records:
         raise NotFound(
-            f"domain {domain} is not known here; create it, or ask a controller above",
+            f"domain {domain} not found; create it, or issue the command at an upstream controller if "
+            "it belongs to another subtree",
             domain=domain,
         )
     if not state.authority.is_within(domain, own_domain):
         controller = delivering_controller(state.authority, domain)
         raise DomainOutOfScope(
-            f"domain {domain} is not in the subtree of {own_domain}; issue the command at {controller}, or at a "
-            "controller above both",
+            f"domain {domain} is not in the subtree of {own_domain}; issue the command at "
+            f"{controller} or at a common ancestor",
             domain=domain,
         )
     nodes_by_domain = {}
@@ -122,7 +126,7 @@ def _nodes_of_domain(
         nodes = sorted(
             subject.partition("/")[2]
             for subject in state.subjects_of(subdomain, "nodes")
-            if _lives_in(scan, subdomain, subject)
+            if _is_home_domain(scan, subdomain, subject)
         )
         if nodes:
             nodes_by_domain[subdomain] = tuple(nodes)
@@ -133,11 +137,11 @@ def _nodes_of_domain(
             next_step="add --subtree to target the nodes of its subdomains",
         )
     if not nodes_by_domain:
-        raise NotFound(f"domain {domain} has no nodes as known here", domain=domain)
+        raise NotFound(f"no nodes found in domain {domain}", domain=domain)
     return nodes_by_domain
 
 
-def _lives_in(scan: StateScan, domain: str, subject: str) -> bool:
+def _is_home_domain(scan: StateScan, domain: str, subject: str) -> bool:
     flags = scan.state.table.mark(domain, subject)
     if flags is not None:
         if not flags & LIVES_HERE:

@@ -1,8 +1,12 @@
-"""Decides whose turn it is when more deliveries are due than a controller should have under way (decision 113).
+"""Shares a fixed number of in-flight delivery slots fairly between commands.
 
-A delivery takes a place when it is sent. A command may take another place only while it holds fewer than are free
-(Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998). So large commands
-share the window equally, and leave room for a new one.
+A delivery acquires a slot when it is sent. Invariant: a command only gets another turn while it holds fewer slots than
+are free. Large commands therefore get equal shares, and leave slots free for a new command.
+
+For example, with 2,048 slots, a single large command stops at 1,024. Two large commands settle at about 683 each, which
+leaves a third of the slots free.
+
+Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
 """
 
 from __future__ import annotations
@@ -10,45 +14,45 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 
-from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.delivery import DeliveryTarget
 
-#: Places for all commands. One command gets half of them: about the answers that a controller records in half a second.
-PLACES = 2048
+#: Total number of slots. A single command gets half, about as many answers as a controller records in half a second.
+MAX_SLOTS = 2048
 
-#: Longest time that a delivery keeps its place. An answer that takes longer waits for the node or its link, not for
-#: the controller. So slow nodes and long actions delay others by this at most.
+#: Maximum time that a delivery holds a slot. This limits how much slow nodes and long-running actions, which put no
+#: load on the controller, can delay other deliveries.
 MAX_HOLD_MS = 500
 
-#: The domain and the id of a command.
+#: A (domain, command ID) pair.
 CommandKey = tuple[str, str]
 
 
-class Window:
-    """The places, and for each command the nodes that wait for their turn."""
+class DeliveryWindow:
+    """Tracks the delivery slots and each command's queue of waiting nodes."""
 
     def __init__(self) -> None:
         self._queues: dict[CommandKey, OrderedDict[str, None]] = {}
         #: The nodes that have not had a turn since they were queued. One turn serves all commands of a node.
         self._waiting: set[str] = set()
-        #: When each place is released at the latest, the oldest first.
-        self._places: OrderedDict[Target, int] = OrderedDict()
+        #: The expiry time of each occupied slot, oldest first.
+        self._places: OrderedDict[DeliveryTarget, int] = OrderedDict()
         self._held: Counter[CommandKey] = Counter()
 
-    def enqueue(self, target: Target) -> None:
-        """Lets a node wait for a turn of a command."""
+    def enqueue(self, target: DeliveryTarget) -> None:
+        """Adds the target node to its command's queue."""
         self._queues.setdefault(target[:2], OrderedDict())[target.node] = None
         self._waiting.add(target.node)
 
     def is_waiting(self, node: str) -> bool:
-        """Tells whether a node waits for a turn."""
+        """Returns whether a node is waiting for its turn."""
         return node in self._waiting
 
-    def queue_length(self, target: Target) -> int:
-        """Returns how many nodes wait for a turn of the target's command."""
+    def queue_length(self, target: DeliveryTarget) -> int:
+        """Returns the number of nodes queued for the target's command."""
         return len(self._queues.get(target[:2], ()))
 
     def turns(self, now_ms: int) -> Iterator[str]:
-        """Yields nodes, from each command in turn, while their command may take a place. The caller may stop early."""
+        """Dequeues nodes round-robin from the commands that may acquire a slot. The caller may stop iterating early."""
         while self._places and next(iter(self._places.values())) <= now_ms:
             self.release(next(iter(self._places)))
         commands = deque(self._queues)
@@ -66,19 +70,19 @@ class Window:
                 yield node
 
     def next_turn_ms(self) -> int | None:
-        """Returns when the next turn can come at the latest: 0 for now, None if no node waits."""
+        """Returns when to dequeue nodes next: 0 if a slot is available now, or None if the queues are empty."""
         if not self._queues:
             return None
         return 0 if any(map(self._has_room, self._queues)) else next(iter(self._places.values()))
 
-    def take(self, target: Target, now_ms: int) -> None:
-        """Gives a place to a delivery that is sent now."""
+    def take(self, target: DeliveryTarget, now_ms: int) -> None:
+        """Assigns a slot to a delivery that is being sent."""
         self.release(target)
         self._places[target] = now_ms + MAX_HOLD_MS
         self._held[target[:2]] += 1
 
-    def release(self, target: Target) -> None:
-        """Frees the place of a delivery, if it has one."""
+    def release(self, target: DeliveryTarget) -> None:
+        """Releases the delivery's slot, if it has one."""
         if self._places.pop(target, None) is not None:
             command = target[:2]
             self._held[command] -= 1
@@ -86,4 +90,4 @@ class Window:
                 del self._held[command]
 
     def _has_room(self, command: CommandKey) -> bool:
-        return self._held[command] < PLACES - len(self._places)
+        return self._held[command] < MAX_SLOTS - len(self._places)

@@ -1,1 +1,1 @@
-"""The connectivity of nodes: measurements of each link, and the mode that follows from them. Does no I/O."""
+"""Derives each node's connectivity mode from link measurements. This package does no I/O."""

@@ -1,8 +1,7 @@
-"""Finds the evidence that arises from the passing of time alone: a missing link, an overdue visit, silence, a long
-visit, a changed round-trip time.
+"""Detects time-based connectivity changes: lost links, overdue or prolonged scheduled connections, long silences, and
+sustained latency changes.
 
-A visit is one connection of a node that connects at intervals. Columns and rows are those of
-`controller.fleet.connectivity.table`.
+The functions operate on the columns of `controller.fleet.connectivity.table`.
 """
 
 from __future__ import annotations
@@ -14,28 +13,31 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.spectrum import Evidence, Mode, Thresholds
+from controller.fleet.connectivity.spectrum import LinkEvidence, Mode, Thresholds
 
 Columns = Mapping[str, npt.NDArray[Any]]
 Mask = npt.NDArray[np.bool_]
 
-#: Round trips in which a node behind a relay connects: TCP, TLS, the relay's hello and stored reports, the node's
-#: hello, proof and first answer, and some for their bytes.
+#: Round trips that a node behind a relay needs to connect. Covers TCP, TLS, the relay's hello and buffered reports, the
+#: node's hello, proof and first response, and a margin for transfer time.
 CONNECT_ROUND_TRIPS = 10
 
-#: Most time that they add to a limit. A node says itself how long its round trips are.
+#: Upper limit on the estimated connection time, which is based on a round-trip time that the node reports itself.
 MAX_CONNECT_S = 120.0
 
 
-def connect_s(rtt_s: Any) -> Any:
-    """Returns how long nodes with these round-trip times need to connect; 0 where none was measured."""
+def estimate_connect_s(rtt_s: Any) -> Any:
+    """Estimates connection setup times in seconds from round-trip times. Unmeasured (NaN) entries yield 0."""
     return np.minimum(CONNECT_ROUND_TRIPS * np.fmax(rtt_s, 0.0), MAX_CONNECT_S)
 
 
-def evidence_due(
+def find_due_evidence(
     columns: Columns, limits: Columns, now_s: float
-) -> tuple[tuple[Evidence, Mask], ...]:
-    """Returns each kind of evidence with its rows. `limits` holds each threshold once, or once for each row."""
+) -> tuple[tuple[LinkEvidence, Mask], ...]:
+    """Returns each kind of time-based evidence with a mask of the rows that it applies to.
+
+    Each array in `limits` has either a single threshold for all rows, or one threshold per row.
+    """
     mode = columns["mode"]
     linked = ~np.isnan(columns["linked_at"])
     absent_s = now_s - columns["left_at"]
@@ -44,68 +46,80 @@ def evidence_due(
     reachable = live | delayed | (mode == Mode.RETURNING) | (mode == Mode.REPLAYING)
     lost = ~linked & reachable & (absent_s >= limits["autonomous_after_s"])
     if lost.any():
-        lost &= absent_s >= limits["autonomous_after_s"] + connect_s(columns["rtt"])
+        lost &= absent_s >= limits["autonomous_after_s"] + estimate_connect_s(columns["rtt"])
     overdue = ~linked & cached & (now_s >= columns["overdue_at"])
     silent_s = now_s - np.fmax(columns["last_seen"], columns["expected_at"])
     silent = ~linked & (mode == Mode.AUTONOMOUS) & (silent_s >= limits["disconnected_after_s"])
     is_awaited = cached & ~np.isnan(columns["expected_at"])
-    lasts = is_awaited & (now_s - columns["linked_at"] >= limits["steady_after_s"])
-    long, short = _round_trips(columns, limits, linked, live, delayed, now_s)
+    prolonged = is_awaited & (now_s - columns["linked_at"] >= limits["steady_after_s"])
+    high_latency, low_latency = _detect_latency_changes(
+        columns, limits, linked, live, delayed, now_s
+    )
     return (
-        (Evidence.LOST, lost),
-        (Evidence.VISIT_OVERDUE, overdue),
-        (Evidence.SILENT_TOO_LONG, silent),
-        (Evidence.VISIT_LASTS, lasts),
-        (Evidence.ROUND_TRIP_LONG, long),
-        (Evidence.ROUND_TRIP_SHORT, short),
+        (LinkEvidence.LOST, lost),
+        (LinkEvidence.VISIT_OVERDUE, overdue),
+        (LinkEvidence.SILENT_TOO_LONG, silent),
+        (LinkEvidence.VISIT_LASTS, prolonged),
+        (LinkEvidence.ROUND_TRIP_LONG, high_latency),
+        (LinkEvidence.ROUND_TRIP_SHORT, low_latency),
     )
 
 
 def format_measurement(
-    evidence: Evidence,
+    evidence: LinkEvidence,
     columns: Columns,
     row: int,
     limits: Thresholds,
     disconnect_reason: str,
     now_s: float,
 ) -> str:
-    """Returns the measurement behind the evidence for a row, as text for operators. `disconnect_reason` tells why its
-    link ended.
+    """Formats the measurement that caused a mode change, for the node's history.
+
+    Args:
+        evidence: The observation that caused the change.
+        columns: The columns of the connectivity table.
+        row: The node's index in `columns`.
+        limits: The thresholds for the node's domain.
+        disconnect_reason: Why the node's last link closed, or an empty string.
+        now_s: The current monotonic time.
     """
-    absent = f"no link for {now_s - columns['left_at'][row]:.1f} s"
+    absence = f"disconnected for {now_s - columns['left_at'][row]:.1f} s"
     match evidence:
-        case Evidence.LOST:
-            text = f"{disconnect_reason}; " if disconnect_reason else ""
-            limit_s = limits.autonomous_after_s + int(connect_s(columns["rtt"][row]))
-            return f"{text}{absent}, limit {limit_s:g} s"
-        case Evidence.VISIT_OVERDUE:
+        case LinkEvidence.LOST:
+            prefix = f"{disconnect_reason}; " if disconnect_reason else ""
+            limit_s = limits.autonomous_after_s + int(estimate_connect_s(columns["rtt"][row]))
+            return f"{prefix}{absence}, limit {limit_s:g} s"
+        case LinkEvidence.VISIT_OVERDUE:
             late_s = now_s - columns["expected_at"][row]
-            return f"it connects every {columns['interval'][row]:g} s, and is {late_s:.0f} s late"
-        case Evidence.SILENT_TOO_LONG:
+            return f"scheduled connection is {late_s:.0f} s overdue (interval {columns['interval'][row]:g} s)"
+        case LinkEvidence.SILENT_TOO_LONG:
             silent_s = now_s - columns["last_seen"][row]
-            return f"nothing heard for {silent_s:.0f} s, limit {limits.disconnected_after_s:g} s"
-        case Evidence.VISIT_LASTS:
+            return f"no contact for {silent_s:.0f} s, limit {limits.disconnected_after_s:g} s"
+        case LinkEvidence.VISIT_LASTS:
             linked_s = now_s - columns["linked_at"][row]
-            return f"linked for {linked_s:.1f} s, limit {limits.steady_after_s:g} s"
-        case Evidence.ROUND_TRIP_LONG:
-            return f"round trip {columns['rtt'][row]:.3f} s, limit {limits.delayed_rtt_s:g} s"
+            return f"connected for {linked_s:.1f} s, threshold {limits.steady_after_s:g} s"
+        case LinkEvidence.ROUND_TRIP_LONG:
+            return (
+                f"round-trip time {columns['rtt'][row]:.3f} s, threshold {limits.delayed_rtt_s:g} s"
+            )
         case _:
             threshold_s = limits.delayed_rtt_s * limits.live_rtt_share
-            return f"round trip {columns['rtt'][row]:.3f} s, limit {threshold_s:g} s"
+            return f"round-trip time {columns['rtt'][row]:.3f} s, threshold {threshold_s:g} s"
 
 
-def _round_trips(
+def _detect_latency_changes(
     columns: Columns, limits: Columns, linked: Mask, live: Mask, delayed: Mask, now_s: float
 ) -> tuple[Mask, Mask]:
-    """Returns the linked nodes whose round-trip time has been above the upper, or below the lower threshold for long
-    enough. The column `turned_at` keeps the time at which it crossed the threshold.
+    """Returns masks of the connected nodes whose latency has stayed high, and stayed low, for the settling time.
+
+    Also updates the `rtt_crossed_at` column, which stores when the round-trip time crossed its threshold.
     """
     rtt, crossed_at = columns["rtt"], columns["turned_at"]
-    long = linked & live & (rtt > limits["delayed_rtt_s"])
-    short = linked & delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
-    has_crossed = long | short
+    high_latency = linked & live & (rtt > limits["delayed_rtt_s"])
+    low_latency = linked & delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
+    has_crossed = high_latency | low_latency
     just_crossed = has_crossed & np.isnan(crossed_at)
     crossed_at[just_crossed] = now_s
     crossed_at[~has_crossed] = math.nan
     settled = has_crossed & (now_s - crossed_at >= limits["rtt_settle_s"])
-    return long & settled, short & settled
+    return high_latency & settled, low_latency & settled

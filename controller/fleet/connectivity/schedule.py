@@ -1,4 +1,4 @@
-"""When a controller or node that connects at intervals is expected, and when it is overdue."""
+"""Computes when the next scheduled connection of a controller or node is due, and when it becomes overdue."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.v1 import connectivity_pb2
 
-#: Longest interval that a peer or node can announce, in seconds. Commands do not live longer.
+#: Maximum connection interval that a peer or node can announce. Equal to the maximum command TTL.
 MAX_INTERVAL_S = 30 * 86_400.0
 
-#: Interval in seconds of periodic sessions, unless the strategy sets another one (15 minutes).
+#: Default interval between periodic sync sessions (15 minutes). The sync strategy can override it.
 DEFAULT_FREQUENCY_S = 900.0
 
-#: A link that is up only at times, and has announced no sync, is missed after this many intervals.
+#: An intermittent link that has not announced its next sync is overdue after this many intervals.
 OVERDUE_INTERVALS = 2.0
 
-#: Latest time of a schedule: the year 9000. Times that follow from it are still valid timestamps.
+#: Schedule times are clamped to the year 9000, so that derived times are still valid timestamps.
 LATEST_MS = 221_845_392_000_000
 
-#: Seconds in which a far link is set up, with a failed attempt before it.
+#: Time allowed for establishing a high-latency link, including one failed attempt.
 CONNECT_S = 120.0
 
-#: Seconds by which any connection may be late, however short the interval is.
+#: Minimum grace period for a late connection, regardless of the interval.
 MIN_GRACE_S = 10.0
 
-#: Share of a long interval by which a connection may be late. Timers drift, and machines restart.
-LATE_SHARE = 0.1
+#: Grace period as a fraction of a long interval. Allows for timer drift and reboots.
+GRACE_FRACTION = 0.1
 
 
 def grace_s(interval_s: float) -> float:
-    """Returns the seconds by which a connection may be late. After that, the absence counts like a lost link."""
-    return max(MIN_GRACE_S, min(interval_s, CONNECT_S), LATE_SHARE * interval_s)
+    """Returns how many seconds late a scheduled connection may be before the link is considered lost."""
+    return max(MIN_GRACE_S, min(interval_s, CONNECT_S), GRACE_FRACTION * interval_s)
 
 
 class Schedule(NamedTuple):
-    """The connections of a controller or node. Times are in milliseconds since the epoch."""
+    """The connection schedule of a controller or node. Times are in milliseconds since the epoch."""
 
     last_ms: int
     next_ms: int
@@ -45,21 +45,25 @@ class Schedule(NamedTuple):
 
     @classmethod
     def recorded(cls, last: Timestamp, next_: Timestamp, interval: Duration) -> Schedule:
-        """Returns the schedule in a record. Any controller below may have written it, so its values are limited."""
-        last_ms, next_ms = (min(each.ToMilliseconds(), LATEST_MS) for each in (last, next_))
+        """Builds a schedule from a record. Values are clamped, because any downstream controller may have
+        written them.
+        """
+        last_ms, next_ms = (
+            min(timestamp.ToMilliseconds(), LATEST_MS) for timestamp in (last, next_)
+        )
         interval_ms = max(0, min(interval.ToMilliseconds(), int(MAX_INTERVAL_S * 1000)))
         return cls(last_ms, next_ms, interval_ms)
 
     def first_after(self, time_ms: int) -> int:
-        """Returns the first connection at or after a time, of the last one and those to come."""
+        """Returns the time of the first connection at or after `time_ms`, starting from the most recent connection."""
         if time_ms <= self.last_ms:
             return self.last_ms
         missed = max(0, -((self.next_ms - time_ms) // max(1, self.interval_ms)))
         return self.next_ms + missed * self.interval_ms
 
 
-def schedule_of_node(link: connectivity_pb2.LinkState) -> Schedule | None:
-    """Returns the schedule of a node that is between two visits, and on time; None for any other node."""
+def node_schedule(link: connectivity_pb2.LinkState) -> Schedule | None:
+    """Returns a node's schedule if it is between scheduled connections and not overdue, otherwise None."""
     if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED or not link.HasField(
         "return_time"
     ):
@@ -67,12 +71,12 @@ def schedule_of_node(link: connectivity_pb2.LinkState) -> Schedule | None:
     return Schedule.recorded(link.last_seen_time, link.return_time, link.sync_interval)
 
 
-def is_visit(link: connectivity_pb2.LinkState) -> bool:
-    """Tells whether a record is about a visit of a node, and no change of its mode."""
+def is_scheduled_connection(link: connectivity_pb2.LinkState) -> bool:
+    """Returns whether a link record describes a routine scheduled connection rather than a mode change."""
     return link.mode == link.previous_mode == connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
 
 
-def visit_within_ms(link: connectivity_pb2.LinkState | None) -> int:
-    """Returns the milliseconds within which a node that is not overdue visits; 0 if it stays connected."""
+def max_connection_gap_ms(link: connectivity_pb2.LinkState | None) -> int:
+    """Returns a node's connection interval plus its grace period, or 0 if the node is permanently connected."""
     interval_s = link.sync_interval.ToMilliseconds() / 1000 if link is not None else 0.0
     return int((interval_s + grace_s(interval_s)) * 1000) if interval_s else 0

@@ -1,8 +1,7 @@
-"""The state machine for the connectivity of a node: its modes, the evidence that leads from one mode to another, and
-the thresholds for it.
+"""The node connectivity state machine: modes, the evidence that triggers transitions, and thresholds.
 
-The modes come from the requirements. Evidence that has no transition for a mode changes nothing. The evidence itself is
-found in `table.py` and `due.py`.
+The modes are defined by the requirements. Evidence that has no transition for the current mode is ignored. `table.py`
+and `due.py` collect the evidence.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from souverix.state_machine import Transition, Transitions
 
 
 class Mode(enum.IntEnum):
-    """The connectivity mode of a node. The numbers are those of the protocol (`ConnectivityMode`)."""
+    """The connectivity mode of a node. Values match the protobuf enum `ConnectivityMode`."""
 
     UNKNOWN = 0
     LIVE = 1
@@ -28,102 +27,109 @@ class Mode(enum.IntEnum):
     REPLAYING = 7
 
 
-class Evidence(enum.Enum):
+class LinkEvidence(enum.Enum):
     """The observations that change the mode of a node."""
 
-    LINKED = "a link stands, and nothing much waits at the node"
-    LINKED_FAR = "a link with long round trips stands, and nothing much waits at the node"
-    LINKED_WITH_BACKLOG = "a link stands, and a backlog waits at the node"
+    LINKED = "the node connected with little or no backlog"
+    LINKED_FAR = "the node connected over a high-latency link with little or no backlog"
+    LINKED_WITH_BACKLOG = "the node connected with a backlog"
     BACKLOG_ARRIVES = "the first report of the backlog has arrived"
-    BACKLOG_REPLAYED = "all reports that waited are in effect"
-    BACKLOG_REPLAYED_FAR = (
-        "all reports that waited are in effect, over a link with long round trips"
-    )
-    ROUND_TRIP_LONG = "round trips have been long for a while"
-    ROUND_TRIP_SHORT = "round trips have been short for a while"
-    VISITS = "a link stands, and the agent says that it connects at intervals"
-    VISIT_LASTS = "the visit has lasted for a while"
-    VISIT_OVER = "the visit has ended"
-    VISIT_OVERDUE = "the node did not come by when it should have"
-    LOST = "no link has stood for a while"
-    SILENT_TOO_LONG = "nothing was heard for longer than a node is trusted to work alone"
-    STOPPED = "the agent said that it stops"
+    BACKLOG_REPLAYED = "the backlog has been applied"
+    BACKLOG_REPLAYED_FAR = "the backlog has been applied, and the link has high latency"
+    ROUND_TRIP_LONG = "latency has stayed above the upper threshold"
+    ROUND_TRIP_SHORT = "latency has stayed below the lower threshold"
+    VISITS = "the node connected and announced a connection interval"
+    VISIT_LASTS = "a scheduled connection has stayed open longer than usual"
+    VISIT_OVER = "a scheduled connection has closed"
+    VISIT_OVERDUE = "the node missed its scheduled connection"
+    LOST = "the node did not reconnect within the timeout"
+    SILENT_TOO_LONG = "the node has been silent for too long to be considered autonomous"
+    STOPPED = "the agent announced that it is shutting down"
 
 
-#: The reason in the record of a visit at whose end nothing was left to do.
+#: Reason code recorded when a scheduled connection closes with no work pending.
 VISIT_COMPLETE = "visit_complete"
 
-_M, _E = Mode, Evidence
+_M, _E = Mode, LinkEvidence
 
 _LOST = Transition(
     _M.AUTONOMOUS,
-    "a cut-off node works on by the policies it holds, and records",
+    "a disconnected node keeps running on its cached policies and buffers its reports",
     reason="connection_lost",
 )
 _STOPPED = Transition(
-    _M.DISCONNECTED, "the node itself said that nothing works on", reason="agent_stopped"
+    _M.DISCONNECTED, "a stopped agent cannot operate autonomously", reason="agent_stopped"
 )
-_BACK = Transition(
+_RECONNECTED = Transition(
     _M.RETURNING,
-    "what waits must be replayed before the node is live again",
+    "the backlog must be replayed before the node is live again",
     reason="connection_detected",
 )
 _REPLAYED = Transition(
-    _M.LIVE, "all that waited has arrived and is in effect", reason="replay_completed"
+    _M.LIVE, "all buffered reports have been received and applied", reason="replay_completed"
 )
-_FAR = Transition(_M.DELAYED, "connected, but not in real time", reason="latency_high")
+_HIGH_LATENCY = Transition(
+    _M.DELAYED, "the node is connected, but latency is high", reason="latency_high"
+)
 
-#: All transitions.
-TRANSITIONS: Final[Transitions[Mode, Evidence]] = {
+TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
     (_M.UNKNOWN, _E.LINKED): Transition(
-        _M.LIVE, "heard for the first time", reason="first_contact"
+        _M.LIVE, "the node connected for the first time", reason="first_contact"
     ),
-    (_M.UNKNOWN, _E.LINKED_WITH_BACKLOG): _BACK,
-    (_M.LIVE, _E.ROUND_TRIP_LONG): _FAR,
+    (_M.UNKNOWN, _E.LINKED_WITH_BACKLOG): _RECONNECTED,
+    (_M.LIVE, _E.ROUND_TRIP_LONG): _HIGH_LATENCY,
     **{
-        (mode, _E.LINKED_FAR): _FAR
+        (mode, _E.LINKED_FAR): _HIGH_LATENCY
         for mode in (_M.UNKNOWN, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
     },
-    **{(mode, _E.BACKLOG_REPLAYED_FAR): _FAR for mode in (_M.RETURNING, _M.REPLAYING)},
+    **{(mode, _E.BACKLOG_REPLAYED_FAR): _HIGH_LATENCY for mode in (_M.RETURNING, _M.REPLAYING)},
     (_M.DELAYED, _E.ROUND_TRIP_SHORT): Transition(
-        _M.LIVE, "in real time again", reason="latency_normal"
+        _M.LIVE, "latency is back to normal", reason="latency_normal"
     ),
     (_M.EDGE_CACHED, _E.LINKED): Transition(
-        _M.LIVE, "the node stays instead of coming by at intervals", reason="link_steady"
+        _M.LIVE,
+        "the node switched from scheduled connections to a permanent connection",
+        reason="link_steady",
     ),
     (_M.EDGE_CACHED, _E.VISIT_LASTS): Transition(
-        _M.EDGE_CACHED, "the levels above must not wait for it any longer", reason="visit_lasts"
+        _M.EDGE_CACHED,
+        "upstream controllers learn that the node is currently connected",
+        reason="visit_lasts",
     ),
     (_M.EDGE_CACHED, _E.VISIT_OVER): Transition(
-        _M.EDGE_CACHED, "every level learns when it is expected back", reason=VISIT_COMPLETE
+        _M.EDGE_CACHED,
+        "upstream controllers learn when the next connection is due",
+        reason=VISIT_COMPLETE,
     ),
     (_M.EDGE_CACHED, _E.VISIT_OVERDUE): Transition(
         _M.AUTONOMOUS,
-        "the node is away for longer than its interval explains",
+        "the connection interval and its grace period have elapsed",
         reason="contact_overdue",
     ),
     (_M.AUTONOMOUS, _E.LINKED): Transition(
-        _M.LIVE, "back, and there is nothing to replay", reason="connection_detected"
+        _M.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
     ),
     (_M.AUTONOMOUS, _E.SILENT_TOO_LONG): Transition(
-        _M.DISCONNECTED, "nothing tells any more that the node is working", reason="silent_too_long"
+        _M.DISCONNECTED, "the node can no longer be assumed to be running", reason="silent_too_long"
     ),
     (_M.DISCONNECTED, _E.LINKED): Transition(
-        _M.LIVE, "back, and there is nothing to replay", reason="connection_detected"
+        _M.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
     ),
     (_M.RETURNING, _E.BACKLOG_ARRIVES): Transition(
-        _M.REPLAYING, "the node uploads what it recorded while it was away", reason="replay_started"
+        _M.REPLAYING,
+        "the node is uploading the reports that it buffered while offline",
+        reason="replay_started",
     ),
     (_M.RETURNING, _E.BACKLOG_REPLAYED): _REPLAYED,
     (_M.REPLAYING, _E.BACKLOG_REPLAYED): _REPLAYED,
     **{
-        (mode, _E.LINKED_WITH_BACKLOG): _BACK
+        (mode, _E.LINKED_WITH_BACKLOG): _RECONNECTED
         for mode in (_M.LIVE, _M.DELAYED, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
     },
     **{
         (mode, _E.VISITS): Transition(
             _M.EDGE_CACHED,
-            "it works from its cache and syncs at intervals",
+            "the node runs from its cache and syncs periodically",
             reason="connects_at_intervals",
         )
         for mode in Mode
@@ -143,28 +149,28 @@ AUTONOMOUS_AFTER_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Thresholds:
-    """The thresholds of one domain."""
+    """The connectivity thresholds for a domain."""
 
-    #: Round-trip time above which a node is DELAYED instead of LIVE. Delays of more than a second are noticed by people
-    #: and timers.
+    #: Round-trip time above which a node is DELAYED instead of LIVE. Delays of more than a second affect users and
+    #: timeouts.
     delayed_rtt_s: float = 1.0
-    #: A DELAYED node is LIVE again below this share of `delayed_rtt_s`. Between the two values the mode does not
-    #: change, so that jitter does not cause transitions.
+    #: A DELAYED node becomes LIVE again when its round-trip time falls below this fraction of `delayed_rtt_s`. The
+    #: hysteresis prevents jitter from causing transitions.
     live_rtt_share: Annotated[float, above_zero(1)] = 0.7
-    #: Time for which the round-trip time must stay beyond the threshold. A burst on a busy link ends within a few
-    #: heartbeats.
+    #: How long the round-trip time must stay beyond a threshold before the mode changes. Latency spikes on a busy link
+    #: usually pass within a few heartbeats.
     rtt_settle_s: float = 10.0
-    #: Time without a link after which a node is AUTONOMOUS. An agent that lost its stream reconnects at once and tries
-    #: all addresses within seconds. A change of leader takes one lease time. Shorter interruptions are ignored.
-    #: A far node also gets the round trips that it needs to connect.
+    #: How long a node may be disconnected before it becomes AUTONOMOUS. The default covers a normal reconnect, which
+    #: takes a few seconds, and a failover, which takes one lease TTL. Nodes on high-latency links get extra time to
+    #: connect.
     autonomous_after_s: float = AUTONOMOUS_AFTER_S
-    #: Time without contact after which a node is DISCONNECTED, that is, no longer assumed to be working. The
-    #: requirements have an example of a node that is away for 17 hours. For a node that connects at intervals, it
-    #: begins when the node is due.
+    #: Time without contact after which a node is DISCONNECTED, meaning that it is no longer assumed to be running. The
+    #: default covers the 17-hour outage in the requirements. For a node that connects on a schedule, the time is
+    #: measured from when the connection was due.
     disconnected_after_s: float = 24 * 3600.0
-    #: Time after which the visit of an EDGE_CACHED node is recorded as lasting, so that the levels above know that it
-    #: is connected. It is longer than a visit that only syncs.
+    #: How long an EDGE_CACHED node must stay connected before upstream controllers are told that it is online. The
+    #: default is longer than a routine sync takes.
     steady_after_s: float = 60.0
-    #: Number of waiting reports from which a reconnect is treated as a replay. A starting agent sends two reports, its
-    #: state and its inventory, so fewer than twice that is normal traffic.
+    #: Minimum number of buffered reports for a reconnect to be treated as a replay. An agent sends two reports at
+    #: startup (state and inventory), so fewer than four is considered normal traffic.
     replay_backlog: Annotated[int, at_least(1)] = 4

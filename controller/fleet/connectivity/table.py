@@ -1,7 +1,7 @@
-"""Stores the measurements and the present mode of each node's link, in columns. A heartbeat changes only this table.
+"""A columnar table of each node's link measurements and current mode. Heartbeats only update this table.
 
-Each node has one row. A sweep checks all nodes at once for evidence that arises from the passing of time (`due.py`).
-Times are monotonic seconds, given as arguments. NaN means "never" or "not measured".
+Each node has one row. A periodic sweep checks all rows for timeouts (see `due.py`). Callers pass times in monotonic
+seconds. NaN means "never" or "not measured".
 """
 
 from __future__ import annotations
@@ -14,14 +14,18 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.due import connect_s, evidence_due, format_measurement
+from controller.fleet.connectivity.due import (
+    estimate_connect_s,
+    find_due_evidence,
+    format_measurement,
+)
 from controller.fleet.connectivity.schedule import grace_s
-from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode, Thresholds
-from controller.fleet.connectivity.timing import Timing
+from controller.fleet.connectivity.spectrum import TRANSITIONS, LinkEvidence, Mode, Thresholds
+from controller.fleet.connectivity.timing import LinkTiming
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ModeChange:
     """A change of a node's connectivity mode."""
 
     node: str
@@ -34,42 +38,41 @@ class Change:
     rtt_s: float | None
     interval_s: float | None
     backlog: int
-    #: When the next visit is due, or was.
+    #: When the next scheduled connection is due. May be in the past.
     expected_s: float | None = None
 
 
-#: Most waiting reports that a node can claim. It is far above any real backlog, and sums over a fleet fit in 64 bits.
+#: Cap on the backlog that a node can report. Far above any real backlog, but fleet-wide sums still fit in 64 bits.
 MAX_BACKLOG = 2**31
 
-#: Longest round-trip time that a node can claim. No link outlasts it.
+#: Cap on the round-trip time that a node can report. A link that slow would time out.
 MAX_RTT_S = 3600.0
 
 
-class Measured(NamedTuple):
-    """The present measurements of one node."""
+class LinkMeasurements(NamedTuple):
+    """The current link measurements of one node."""
 
     mode: Mode
     linked: bool
     last_seen_s: float | None
     rtt_s: float | None
-    #: Time between the node's visits; None if it stays connected.
+    #: The interval between scheduled connections, or None if the node is permanently connected.
     interval_s: float | None
-    #: When the next visit is expected.
+    #: When the next scheduled connection is due.
     expected_s: float | None
-    #: The last time at which no reports waited at the node.
+    #: When the node's backlog was last empty.
     in_sync_s: float | None
     backlog: int
-    #: Number of reports in the running replay, and how many of them have arrived here. Both are 0 if no replay is
-    #: running.
+    #: Total and received report counts of the current replay. Both are 0 if no replay is in progress.
     replay_total: int
     replay_done: int
-    #: Rate since the replay began; None if no report has arrived yet.
+    #: Reports per second since the replay started, or None if no report has arrived yet.
     replay_per_s: float | None
 
 
 @dataclass(frozen=True, slots=True)
 class Disconnect:
-    """The reason why a node has no link, for its history."""
+    """Why a node disconnected, as recorded in its history."""
 
     reason: str
     evidence: str
@@ -79,12 +82,12 @@ class Disconnect:
 RTT_WEIGHT = 0.125
 
 #: Initial number of rows. The table doubles its size when it is full.
-FIRST_ROWS = 64
+INITIAL_ROWS = 64
 
-#: Most rows checked without a pause, when other tasks must get time in between. This takes about two milliseconds.
+#: Number of rows to sweep before yielding to other tasks. A batch takes about two milliseconds.
 SWEEP_BATCH_ROWS = 65_536
 
-#: Modes in which a node is not expected to hold a link.
+#: Modes in which a node is not expected to be connected.
 ABSENT_MODES = (Mode.UNKNOWN, Mode.EDGE_CACHED, Mode.DISCONNECTED)
 
 _NAN = math.nan
@@ -112,7 +115,7 @@ _CONNECTION_LOST = Disconnect("connection_lost", "")
 
 
 class ConnectivityTable:
-    """All nodes of one controller. `domains` holds the thresholds of domains that differ from `default`."""
+    """Tracks the connectivity of a controller's nodes. `domains` overrides the `default` thresholds per domain."""
 
     def __init__(
         self, default: Thresholds | None = None, domains: Mapping[str, Thresholds] | None = None
@@ -128,7 +131,7 @@ class ConnectivityTable:
         self._disconnects: list[Disconnect] = []
         self._free: list[int] = []
         self._columns: dict[str, npt.NDArray[Any]] = {}
-        #: Changes whenever a row may be reused for another node. Row numbers looked up before are then invalid.
+        #: Incremented whenever a row may be reused for another node, which invalidates cached row numbers.
         self.layout = 0
         self.clear()
 
@@ -146,10 +149,10 @@ class ConnectivityTable:
         self._disconnects.clear()
         self._free.clear()
         self._domains: dict[str, int] = {"": 0}
-        self._columns = {n: np.full(FIRST_ROWS, v, k) for n, (k, v) in _COLUMNS.items()}
+        self._columns = {n: np.full(INITIAL_ROWS, v, k) for n, (k, v) in _COLUMNS.items()}
 
-    def follow(self, timing: Timing) -> None:
-        """Adapts the thresholds to a timing. The round-trip time is smoothed over the same time at any interval."""
+    def follow(self, timing: LinkTiming) -> None:
+        """Adapts the thresholds to the heartbeat timing, and keeps the RTT smoothing period constant."""
         self._set_profiles([timing.adapted(profile) for profile in self._configured])
         self._rtt_weight = 1 - (1 - RTT_WEIGHT) ** (timing.interval_s / timing.min_interval_s)
 
@@ -161,7 +164,7 @@ class ConnectivityTable:
         }
 
     def expected(self) -> int:
-        """Returns how many nodes have a link, or may come back at any moment."""
+        """Returns the number of nodes that are connected or may reconnect at any moment."""
         absent = np.isin(self._columns["mode"], ABSENT_MODES)
         return int(np.count_nonzero(~absent | ~np.isnan(self._columns["linked_at"])))
 
@@ -176,9 +179,20 @@ class ConnectivityTable:
         disconnect: Disconnect,
         expected_s: float = -math.inf,
     ) -> None:
-        """Adds a node with its recorded state. The node counts as lost if it has no link by `return_by_s`.
+        """Adds a node in its recorded state, typically after a failover.
 
-        A node whose visit was due by then gets a whole interval: an earlier leader may have failed to record the visit.
+        If a scheduled connection is due by `return_by_s`, the node gets a full extra interval, because the previous
+        leader may have failed to record that connection.
+
+        Args:
+            node: The node ID.
+            domain: The node's domain, which selects the thresholds.
+            mode: The recorded mode.
+            last_seen_s: The time of last contact, if any.
+            interval_s: The connection interval, or None if the node is permanently connected.
+            return_by_s: The deadline for reconnecting, after which the link is considered lost.
+            disconnect: The reason to record if the node misses the deadline.
+            expected_s: When the next scheduled connection is due, if known.
         """
         row = self._row(node, domain)
         columns = self._columns
@@ -201,7 +215,7 @@ class ConnectivityTable:
             self._nodes[row] = ""
             self._free.append(row)
 
-    # Events of links.
+    # Link events.
 
     def linked(
         self,
@@ -211,10 +225,16 @@ class ConnectivityTable:
         now_s: float,
         rtt_s: float = 0.0,
         interval_s: float = 0.0,
-    ) -> Change | None:
-        """Notes that a link opened. `backlog` is the number of reports at the node that are not durable here yet.
+    ) -> ModeChange | None:
+        """Records that a node has connected, and returns the resulting mode change, if any.
 
-        `rtt_s` is the least that a round trip of the handshake took. `interval_s` is 0 if the node stays connected.
+        Args:
+            node: The node ID.
+            domain: The node's domain, which selects the thresholds.
+            backlog: The number of reports that the node has buffered and the controller has not yet committed.
+            now_s: The current monotonic time.
+            rtt_s: The shortest round-trip time measured during the handshake.
+            interval_s: The connection interval, or 0 if the node is permanently connected.
         """
         row = self._row(node, domain)
         columns = self._columns
@@ -227,27 +247,39 @@ class ConnectivityTable:
         columns["last_seen"][row] = now_s
         columns["turned_at"][row] = _NAN
         self._note_backlog(row, backlog, now_s)
-        with_backlog = backlog >= limits.replay_backlog
-        columns["replay_total"][row] = backlog if with_backlog else 0
+        has_backlog = backlog >= limits.replay_backlog
+        columns["replay_total"][row] = backlog if has_backlog else 0
         columns["replay_done"][row] = 0
         columns["replay_at"][row] = now_s
-        text = f"{'1 report waits' if backlog == 1 else f'{backlog} reports wait'} at the node"
-        linked, replayed = Evidence.LINKED, Evidence.BACKLOG_REPLAYED
+        detail = f"{'1 report' if backlog == 1 else f'{backlog} reports'} buffered on the node"
+        link_evidence, replay_evidence = LinkEvidence.LINKED, LinkEvidence.BACKLOG_REPLAYED
         if rtt_s > limits.delayed_rtt_s:
-            linked, replayed = Evidence.LINKED_FAR, Evidence.BACKLOG_REPLAYED_FAR
-            columns["rtt"][row], text = rtt_s, f"{text}; round trip {rtt_s:.3f} s"
+            link_evidence, replay_evidence = (
+                LinkEvidence.LINKED_FAR,
+                LinkEvidence.BACKLOG_REPLAYED_FAR,
+            )
+            columns["rtt"][row], detail = rtt_s, f"{detail}; round-trip time {rtt_s:.3f} s"
         if interval_s:
-            return self._transition(row, Evidence.VISITS, f"every {interval_s:g} s; {text}", now_s)
-        evidence = Evidence.LINKED_WITH_BACKLOG if with_backlog else linked
-        change = self._transition(row, evidence, f"a link opened; {text}", now_s)
-        if change is None and not with_backlog:
-            # The node is back within the grace period. The reports of its running replay arrived over the previous
-            # link.
-            change = self._transition(row, replayed, "nothing waits any more", now_s)
+            return self._transition(
+                row, LinkEvidence.VISITS, f"connects every {interval_s:g} s; {detail}", now_s
+            )
+        evidence = LinkEvidence.LINKED_WITH_BACKLOG if has_backlog else link_evidence
+        change = self._transition(row, evidence, f"connected; {detail}", now_s)
+        if change is None and not has_backlog:
+            # The node reconnected within the grace period. If a replay was in progress, its reports arrived over the
+            # previous link.
+            change = self._transition(row, replay_evidence, "no backlog left to replay", now_s)
         return change
 
     def heard(self, node: str, rtt_s: float | None, backlog: int, now_s: float) -> None:
-        """Notes a heartbeat of a node."""
+        """Records a heartbeat. Unknown nodes are ignored.
+
+        Args:
+            node: The node ID.
+            rtt_s: The latest round-trip time, or None if it was not measured.
+            backlog: The number of reports buffered on the node.
+            now_s: The monotonic time at which the heartbeat arrived.
+        """
         row = self._rows.get(node)
         if row is None:
             return
@@ -273,7 +305,14 @@ class ConnectivityTable:
         backlog: npt.NDArray[np.int64],
         now_s: float,
     ) -> None:
-        """Notes heartbeats of many nodes: round-trip times (NaN: not measured) and numbers of waiting reports."""
+        """Records a batch of heartbeats.
+
+        Args:
+            rows: The table rows of the nodes.
+            rtts_s: Each node's round-trip time, or NaN if it was not measured.
+            backlog: The number of reports buffered on each node.
+            now_s: The monotonic time at which the batch arrived.
+        """
         columns = self._columns
         columns["last_seen"][rows] = now_s
         measured = ~np.isnan(rtts_s)
@@ -286,7 +325,7 @@ class ConnectivityTable:
         columns["level_at"][rows[backlog == 0]] = now_s
 
     def durable(self, node: str, reports: int, now_s: float) -> None:
-        """Notes that `reports` more reports of the node are durable."""
+        """Subtracts newly committed reports from the node's backlog."""
         row = self._rows.get(node)
         if row is None:
             return
@@ -294,13 +333,13 @@ class ConnectivityTable:
         self._note_backlog(row, max(0, int(self._columns["backlog"][row]) - reports), now_s)
 
     def replay_started(self, node: str, now_s: float) -> None:
-        """Notes that the node may start its replay now. The replay rate is measured from this time."""
+        """Records the start of the node's replay, from which the replay rate is measured."""
         row = self._rows.get(node)
         if row is not None and not self._columns["replay_done"][row]:
             self._columns["replay_at"][row] = now_s
 
-    def arrived(self, node: str, reports: int, now_s: float) -> Change | None:
-        """Notes that reports of the node's backlog have arrived. `reports` is their total number so far."""
+    def arrived(self, node: str, reports: int, now_s: float) -> ModeChange | None:
+        """Records replay progress. `reports` is the total number of reports received so far."""
         row = self._rows.get(node)
         if row is None:
             return None
@@ -311,22 +350,24 @@ class ConnectivityTable:
             return None
         done = min(total, reports)
         columns["replay_done"][row] = done
-        evidence = f"{done} of {total} reports have arrived"
-        return self._transition(row, Evidence.BACKLOG_ARRIVES, evidence, now_s)
+        evidence = f"received {done} of {total} buffered reports"
+        return self._transition(row, LinkEvidence.BACKLOG_ARRIVES, evidence, now_s)
 
-    def reconciled(self, node: str, now_s: float, rtt_s: float = 0.0) -> Change | None:
-        """Notes that all reports which waited at the node are in effect. `rtt_s` is that of `linked`."""
+    def reconciled(self, node: str, now_s: float, rtt_s: float = 0.0) -> ModeChange | None:
+        """Records that the node's backlog has been applied. `rtt_s` is the round-trip time of the handshake."""
         row = self._rows.get(node)
         if row is None:
             return None
         columns = self._columns
         total = int(columns["replay_total"][row])
         columns["replay_total"][row] = columns["replay_done"][row] = 0
-        took_s = max(0.0, now_s - columns["replay_at"][row])
-        text = f"all {total} reports are in effect, {took_s:.1f} s after the replay began"
-        is_far = rtt_s > self._profiles[columns["profile"][row]].delayed_rtt_s
-        evidence = Evidence.BACKLOG_REPLAYED_FAR if is_far else Evidence.BACKLOG_REPLAYED
-        return self._transition(row, evidence, text, now_s)
+        elapsed_s = max(0.0, now_s - columns["replay_at"][row])
+        detail = f"replayed all {total} reports in {elapsed_s:.1f} s"
+        is_high_latency = rtt_s > self._profiles[columns["profile"][row]].delayed_rtt_s
+        evidence = (
+            LinkEvidence.BACKLOG_REPLAYED_FAR if is_high_latency else LinkEvidence.BACKLOG_REPLAYED
+        )
+        return self._transition(row, evidence, detail, now_s)
 
     def unlinked(
         self,
@@ -336,10 +377,16 @@ class ConnectivityTable:
         *,
         stopped: bool,
         return_s: float | None = None,
-    ) -> Change | None:
-        """Notes that the link ended. `stopped` is True if the agent announced that it stops.
+    ) -> ModeChange | None:
+        """Records that a node has disconnected, and returns the resulting mode change, if any.
 
-        `return_s` is when it will be back after a complete visit. After an incomplete one, it is expected at once.
+        Args:
+            node: The node ID.
+            disconnect: Why the link closed.
+            now_s: The current monotonic time.
+            stopped: Whether the agent announced that it is shutting down.
+            return_s: When the next connection is due, if a scheduled connection completed normally. If None, the node
+                is expected to reconnect immediately.
         """
         row = self._rows.get(node)
         if row is None:
@@ -352,31 +399,29 @@ class ConnectivityTable:
         self._disconnects[row] = disconnect
         if stopped:
             columns["interval"][row] = columns["expected_at"][row] = _NAN
-            return self._transition(row, Evidence.STOPPED, disconnect.evidence, now_s)
+            return self._transition(row, LinkEvidence.STOPPED, disconnect.evidence, now_s)
         if columns["mode"][row] != Mode.EDGE_CACHED:
             return None
         earliest_s = now_s + self._profiles[columns["profile"][row]].autonomous_after_s
         self._expect(row, now_s if return_s is None else return_s, earliest_s)
-        return self._transition(row, Evidence.VISIT_OVER, disconnect.evidence, now_s)
+        return self._transition(row, LinkEvidence.VISIT_OVER, disconnect.evidence, now_s)
 
-    # All nodes.
+    # Sweeps and queries.
 
-    def sweep(self, now_s: float) -> Iterator[list[Change]]:
-        """Yields the changes of mode that are due because time has passed, in parts of some rows. The table may change
-        between the parts.
-        """
+    def sweep(self, now_s: float) -> Iterator[list[ModeChange]]:
+        """Applies time-based mode changes and yields them in batches. The table may be modified between batches."""
         first = 0
         while first < len(self._nodes):
             yield self._sweep_rows(first, min(first + SWEEP_BATCH_ROWS, len(self._nodes)), now_s)
             first += SWEEP_BATCH_ROWS
 
-    def _sweep_rows(self, first: int, end: int, now_s: float) -> list[Change]:
+    def _sweep_rows(self, first: int, end: int, now_s: float) -> list[ModeChange]:
         columns = {name: column[first:end] for name, column in self._columns.items()}
         limits = self._limits
         if len(self._profiles) > 1:
             limits = {name: values[columns["profile"]] for name, values in limits.items()}
         changes = []
-        for evidence, rows in evidence_due(columns, limits, now_s):
+        for evidence, rows in find_due_evidence(columns, limits, now_s):
             for offset in np.flatnonzero(rows).tolist():
                 row = first + offset
                 profile = self._profiles[columns["profile"][offset]]
@@ -387,8 +432,8 @@ class ConnectivityTable:
                     changes.append(change)
         return changes
 
-    def measured(self, node: str, now_s: float) -> Measured | None:
-        """Returns the measurements of one node, or None if nothing was ever heard of it here."""
+    def measured(self, node: str, now_s: float) -> LinkMeasurements | None:
+        """Returns a node's link measurements, or None if the node is not in the table."""
         row = self._rows.get(node)
         if row is None:
             return None
@@ -396,14 +441,14 @@ class ConnectivityTable:
         linked = not math.isnan(columns["linked_at"].item(row))
         done = columns["replay_done"].item(row)
         elapsed_s = now_s - columns["replay_at"].item(row)
-        return Measured(
+        return LinkMeasurements(
             Mode(columns["mode"].item(row)),
             linked,
-            _number(columns["last_seen"].item(row)),
-            _number(columns["rtt"].item(row)),
-            _number(columns["interval"].item(row)),
-            None if linked else _number(columns["expected_at"].item(row)),
-            _number(columns["level_at"].item(row)),
+            _nan_to_none(columns["last_seen"].item(row)),
+            _nan_to_none(columns["rtt"].item(row)),
+            _nan_to_none(columns["interval"].item(row)),
+            None if linked else _nan_to_none(columns["expected_at"].item(row)),
+            _nan_to_none(columns["level_at"].item(row)),
             columns["backlog"].item(row),
             columns["replay_total"].item(row),
             done,
@@ -411,7 +456,7 @@ class ConnectivityTable:
         )
 
     def waiting(self) -> dict[str, int]:
-        """Returns the number of waiting reports at the nodes of each domain, as the nodes last reported it."""
+        """Returns the total number of buffered reports per domain, as last reported by the nodes."""
         backlog = self._columns["backlog"]
         rows = np.flatnonzero(backlog)
         sums = np.bincount(self._columns["domain"][rows], backlog[rows], len(self._domains))
@@ -420,41 +465,43 @@ class ConnectivityTable:
         return {names[code]: int(sums[code]) for code in np.flatnonzero(sums).tolist()}
 
     def backlogs(self, min_reports: int) -> list[tuple[str, int, float | None]]:
-        """Returns linked nodes with `min_reports` or more waiting reports: node, reports, when none last waited."""
+        """Returns (node, backlog, time last in sync) for connected nodes with at least `min_reports` buffered."""
         columns = self._columns
         mask = (columns["backlog"] >= min_reports) & ~np.isnan(columns["linked_at"])
         return [
-            (self._nodes[row], int(columns["backlog"][row]), _number(columns["level_at"][row]))
+            (self._nodes[row], int(columns["backlog"][row]), _nan_to_none(columns["level_at"][row]))
             for row in np.flatnonzero(mask).tolist()
         ]
 
     # Rows.
 
-    def _transition(self, row: int, evidence: Evidence, detail: str, now_s: float) -> Change | None:
+    def _transition(
+        self, row: int, evidence: LinkEvidence, detail: str, now_s: float
+    ) -> ModeChange | None:
         columns = self._columns
-        before = Mode(columns["mode"][row])
-        transition = TRANSITIONS.get((before, evidence))
+        previous_mode = Mode(columns["mode"][row])
+        transition = TRANSITIONS.get((previous_mode, evidence))
         if transition is None:
             return None
         columns["mode"][row] = transition.to
         columns["turned_at"][row] = _NAN
-        if evidence is Evidence.VISIT_LASTS:
+        if evidence is LinkEvidence.VISIT_LASTS:
             columns["expected_at"][row] = _NAN
         reason = transition.reason
-        if evidence in (Evidence.LOST, Evidence.STOPPED, Evidence.VISIT_OVER):
+        if evidence in (LinkEvidence.LOST, LinkEvidence.STOPPED, LinkEvidence.VISIT_OVER):
             reason = self._disconnects[row].reason
-        return Change(
+        return ModeChange(
             self._nodes[row],
-            before,
+            previous_mode,
             transition.to,
             reason,
             detail,
             now_s,
-            _number(columns["last_seen"][row]),
-            _number(columns["rtt"][row]),
-            _number(columns["interval"][row]),
+            _nan_to_none(columns["last_seen"][row]),
+            _nan_to_none(columns["rtt"][row]),
+            _nan_to_none(columns["interval"][row]),
             int(columns["backlog"][row]),
-            _number(columns["expected_at"][row]),
+            _nan_to_none(columns["expected_at"][row]),
         )
 
     def _note_backlog(self, row: int, backlog: int, now_s: float) -> None:
@@ -463,9 +510,9 @@ class ConnectivityTable:
             self._columns["level_at"][row] = now_s
 
     def _expect(self, row: int, expected_s: float, earliest_s: float) -> None:
-        """Sets when the next visit is due. Its grace period does not begin before `earliest_s`."""
+        """Sets when the next scheduled connection is due. The grace period starts no earlier than `earliest_s`."""
         columns = self._columns
-        late_s = grace_s(columns["interval"][row]) + connect_s(columns["rtt"][row])
+        late_s = grace_s(columns["interval"][row]) + estimate_connect_s(columns["rtt"][row])
         columns["expected_at"][row] = expected_s
         columns["overdue_at"][row] = max(expected_s, earliest_s) + late_s
 
@@ -482,9 +529,9 @@ class ConnectivityTable:
     def _new_row(self) -> int:
         row = len(self._nodes)
         if row == len(self._columns["mode"]):
-            for name, (kind, empty) in _COLUMNS.items():
-                added = np.full(row, empty, kind)
-                self._columns[name] = np.concatenate([self._columns[name], added])
+            for name, (dtype, empty) in _COLUMNS.items():
+                new_rows = np.full(row, empty, dtype)
+                self._columns[name] = np.concatenate([self._columns[name], new_rows])
         self._nodes.append("")
         self._disconnects.append(_CONNECTION_LOST)
         return row
@@ -495,5 +542,5 @@ class ConnectivityTable:
         self._disconnects[row] = _CONNECTION_LOST
 
 
-def _number(value: float) -> float | None:
+def _nan_to_none(value: float) -> float | None:
     return None if math.isnan(value) else float(value)

@@ -1,7 +1,7 @@
-"""Derives the heartbeat interval, and the time limits that depend on it, from the number of a controller's nodes.
+"""Derives the heartbeat interval and related timeouts from the number of nodes.
 
-A controller takes a fixed number of heartbeats per second, so the interval grows with the nodes, as in Nomad
-(`max_heartbeats_per_second`). Decision 111 has the reasons.
+The interval grows with the node count, so that heartbeats use a bounded share of the controller's CPU. Nomad takes the
+same approach with `max_heartbeats_per_second`.
 """
 
 from __future__ import annotations
@@ -10,32 +10,34 @@ from dataclasses import dataclass, replace
 
 from controller.fleet.connectivity.spectrum import Thresholds
 
-#: Longest interval that the number of nodes can cause. It bounds how late a lost node is noticed.
+#: Maximum heartbeat interval that scaling can produce. Limits how long it takes to detect a lost node.
 MAX_INTERVAL_S = 60.0
 
-#: Share of its interval by which a heartbeat, or its answer, may always be late.
-LATE_SHARE = 0.5
+#: Grace period for a heartbeat or its acknowledgement, as a fraction of the interval.
+GRACE_FRACTION = 0.5
 
-#: The same for a heartbeat, in shortest intervals. It decides in a small zone.
-LATE_INTERVALS = 2
+#: Minimum grace period for a heartbeat, as a multiple of the minimum interval. Takes effect in small zones.
+MIN_GRACE_INTERVALS = 2
 
-#: Attempts to connect per second after all nodes have lost their links at once. gRPC does a TLS handshake for each
-#: before the controller can make the caller wait. At this rate, they take about a third of a core.
+#: Target rate of connection attempts after all nodes have been disconnected at the same time. gRPC completes each TLS
+#: handshake before the controller can throttle the caller. At this rate, handshakes use about a third of a core.
 DIALS_PER_S = 300.0
 
-#: Longest time over which nodes spread these attempts. Agents accept no longer one.
+#: Maximum period over which nodes spread their reconnection attempts. Agents enforce the same limit.
 MAX_SPREAD_S = 60.0
 
-#: Time that a node gets to be linked again, as a multiple of the spread. The rest is for its handshake.
+#: Time allowed for reconnecting, as a multiple of the spread period. The margin covers the handshake.
 SPREAD_MARGIN = 1.25
 
-#: Nodes per second that are expected back after a change of leader, with their reports. One core takes more.
-RETURNS_PER_S = 100.0
+#: Assumed rate at which nodes reconnect and replay their reports after a failover. A conservative value for one core.
+RECONNECTS_PER_S = 100.0
 
 
 @dataclass(frozen=True, slots=True)
-class Timing:
-    """The times for a controller with `nodes` nodes. The other fields are its settings."""
+class LinkTiming:
+    """Heartbeat intervals and timeouts for a controller with `nodes` nodes. The other fields come from its
+    configuration.
+    """
 
     nodes: int
     min_interval_s: float
@@ -49,33 +51,38 @@ class Timing:
 
     @property
     def node_silence_s(self) -> float:
-        """Time without a frame from a node after which the controller ends its link."""
+        """How long the controller waits for a frame from a node before it closes the link."""
         interval_s = self.interval_s
-        return interval_s + max(LATE_INTERVALS * self.min_interval_s, LATE_SHARE * interval_s)
+        return interval_s + max(
+            MIN_GRACE_INTERVALS * self.min_interval_s, GRACE_FRACTION * interval_s
+        )
 
     @property
     def leader_silence_s(self) -> float:
-        """Time without a frame from the controller after which an agent dials again.
+        """How long an agent waits for a frame from the controller before it reconnects.
 
-        It is at least the lease: before that has passed, there is no other leader to find.
+        This is at least the lease TTL, because no new leader can be elected before the lease expires.
         """
         interval_s = self.interval_s
-        return max(self.lease_ttl_s, interval_s + max(self.min_interval_s, LATE_SHARE * interval_s))
+        return max(
+            self.lease_ttl_s, interval_s + max(self.min_interval_s, GRACE_FRACTION * interval_s)
+        )
 
     @property
     def spread_s(self) -> float:
-        """Time over which nodes spread their attempts to connect again."""
+        """The period over which nodes spread their reconnection attempts."""
         return min(self.nodes / DIALS_PER_S, MAX_SPREAD_S)
 
     @property
     def failover_s(self) -> float:
-        """Time within which all nodes notice that their leader is gone, and are linked to the next one."""
-        return self.leader_silence_s + self.nodes / RETURNS_PER_S
+        """The time that all nodes need to detect a failed leader and connect to the new leader."""
+        return self.leader_silence_s + self.nodes / RECONNECTS_PER_S
 
     def adapted(self, limits: Thresholds) -> Thresholds:
-        """Returns the thresholds in force.
+        """Returns the effective thresholds for this timing.
 
-        A node is not AUTONOMOUS for a pause that the controller asked for, nor DELAYED for one late heartbeat.
+        The thresholds are raised so that a node does not become AUTONOMOUS during a backoff that the controller
+        requested, or DELAYED because of a single slow heartbeat.
         """
         return replace(
             limits,
@@ -84,5 +91,5 @@ class Timing:
         )
 
 
-#: Longest time after which a controller with the default settings has noticed that a node is gone, however many it has.
-MAX_NOTICE_S = (1 + LATE_SHARE) * MAX_INTERVAL_S + SPREAD_MARGIN * MAX_SPREAD_S
+#: Worst-case time to detect a lost node with the default configuration, regardless of the node count.
+MAX_DETECTION_S = (1 + GRACE_FRACTION) * MAX_INTERVAL_S + SPREAD_MARGIN * MAX_SPREAD_S

@@ -7,8 +7,8 @@ known state is shown, and since when it may be outdated.
 
 from __future__ import annotations
 
-from controller.fleet.connectivity.schedule import schedule_of_node
-from controller.fleet.connectivity.table import Measured
+from controller.fleet.connectivity.schedule import node_schedule
+from controller.fleet.connectivity.table import LinkMeasurements
 from controller.fleet.facts import Facts, Winners, set_span, set_time
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import LINK_STATE
@@ -140,13 +140,13 @@ def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
     _fill_debt(view, view.link, measured, freshness.as_of_ms(node.domain), freshness, is_known=True)
 
 
-def fill_present_mode(node: node_pb2.Node, freshness: Freshness) -> Measured | None:
+def fill_present_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurements | None:
     """Fills whether the recorded link state is still valid, the last contact, and when the node is expected back.
 
     Returns the measurements of its link, if it is valid and there are any.
     """
     view = node.connectivity
-    visits = schedule_of_node(view.link)
+    visits = node_schedule(view.link)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
         view.last_known.CopyFrom(view.link)
@@ -169,7 +169,7 @@ def fill_present_mode(node: node_pb2.Node, freshness: Freshness) -> Measured | N
 def _fill_debt(
     view: connectivity_pb2.Connectivity,
     link: connectivity_pb2.LinkState,
-    measured: Measured | None,
+    measured: LinkMeasurements | None,
     as_of_ms: int | None,
     freshness: Freshness,
     *,
@@ -199,7 +199,7 @@ def _fill_debt(
 
 def _last_sync_ms(
     link: connectivity_pb2.LinkState,
-    measured: Measured | None,
+    measured: LinkMeasurements | None,
     as_of_ms: int | None,
     freshness: Freshness,
     *,

@@ -23,7 +23,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import Schedule
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
-from controller.fleet.connectivity.table import ConnectivityTable, Measured
+from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
 from controller.fleet.facts import Facts, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
@@ -222,7 +222,7 @@ class Freshness:
         is_seen = self._live_view is not None or self._past is not None
         return True if is_seen and self._hops_to(domain) else None
 
-    def measured(self, node: str) -> Measured | None:
+    def measured(self, node: str) -> LinkMeasurements | None:
         """Returns the measurements of a node's link to this replica, or None if it has no link here."""
         if self._live_view is None:
             return None

@@ -1,1 +1,1 @@
-"""The streams of relays, each of which carries the frames of many nodes."""
+"""Relay streams, each of which multiplexes the frames of many nodes."""

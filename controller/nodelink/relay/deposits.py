@@ -1,7 +1,7 @@
-"""Takes reports that a relay stored for a node while the controller was not reachable.
+"""Accepts deposits: batches of reports that a relay buffered for a node while the controller was unreachable.
 
-The relay is not trusted. A batch is applied only if all of it is valid and the node's pinned key has signed it. The
-node does not count as linked or heard by this.
+The relay is not trusted. A batch is only applied if it is entirely valid and signed with the node's pinned key. A
+deposit does not affect the node's connectivity mode or last-seen time.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from controller.fleet.attestation.bindings import read_active_binding, tls_key_h
 from controller.fleet.facts import Home
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
 from controller.nodelink.handshake import ConnectionRejected, check_names, find_home
-from controller.nodelink.incidents import is_backlog_refused
+from controller.nodelink.incidents import is_backlog_rejected
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import (
     CheckedReport,
     NodeMoved,
     Reporter,
-    checked,
     draft_reports,
-    highest_report,
-    newest_values,
+    last_report_sequence,
+    latest_snapshot_sequences,
+    sanitize_report,
 )
-from controller.nodelink.reports import ProtocolBroken, chunks_of
-from controller.nodelink.staging import Staging, Violation, evidence_of
+from controller.nodelink.reports import LinkProtocolError, inventory_chunk_digests
+from controller.nodelink.staging import BacklogViolation, StagedBacklog, build_backlog_evidence
 from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
 from controller.replica.owners import ContentClaim
@@ -37,8 +37,8 @@ from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import reconnect_pb2
 
 
-class Deposits:
-    """Takes the deposits of relays for one replica."""
+class DepositHandler:
+    """Verifies and commits the deposits that a replica receives from relays."""
 
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
@@ -46,30 +46,34 @@ class Deposits:
     async def take(
         self, relay: str, peer: str, journal: Journal, deposit: relay_pb2.Deposit
     ) -> relay_pb2.DepositAck:
-        """Returns the result of a deposit once it is durable. `peer` is the relay. Raises `ProtocolBroken`."""
+        """Verifies and commits a deposit, and returns its acknowledgement. `peer` is the relay's network address.
+
+        Raises:
+            ProtocolBroken: If the batch is empty or has too many reports.
+        """
         batch = deposit.batch
         if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
-            raise ProtocolBroken(
-                f"a deposit holds {len(batch.reports)} reports; 1 to {MAX_CUSTODY_REPORTS} are allowed"
+            raise LinkProtocolError(
+                f"a relay deposit must contain 1 to {MAX_CUSTODY_REPORTS} reports, got {len(batch.reports)}"
             )
         ack = relay_pb2.DepositAck(node=deposit.node, source=deposit.source)
         try:
             home = self._home(relay, deposit)
             key = self._key(home, deposit)
-        except _Postponed as refusal:
-            ack.problem = str(refusal)
+        except _DepositDeferred as error:
+            ack.problem = str(error)
             return ack
         facts = self._link_manager.replica.state
         binding = read_active_binding(facts, home.domain, deposit.node)
-        # A copy of the disk has the agent's key, and a relay accepts its earlier certificate.
+        # A cloned disk contains the agent key, and the relay may still accept the node's earlier certificate.
         if binding is not None and batch.tls_key_hash != tls_key_hash(binding):
-            ack.sequence = highest_report(facts, home.domain, deposit.node, deposit.source)
+            ack.sequence = last_report_sequence(facts, home.domain, deposit.node, deposit.source)
             ack.problem = (
-                f"nothing says that these reports came with the key in the TPM of {deposit.node}"
+                f"the reports of node {deposit.node} were not submitted with its TPM-bound key"
             )
             return ack
-        staging = Staging(deposit.node, deposit.source, batch.first_sequence)
-        before = staging.staged
+        staging = StagedBacklog(deposit.node, deposit.source, batch.first_sequence)
+        progress = staging.staged
         try:
             staging.take(batch)
             staging.check_custody(
@@ -78,17 +82,18 @@ class Deposits:
                     key, message, signature
                 ),
             )
-        except Violation as violation:
+        except BacklogViolation as violation:
             ack.problem = str(violation)
             incident = reconnect_pb2.ReconnectIncident(
                 kind=reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED,
-                evidence=f"relay {relay} kept for {deposit.node} what its agent did not sign: {violation.evidence}",
+                evidence=f"relay {relay} forwarded reports for node {deposit.node} that failed "
+                f"verification: {violation.evidence}",
                 source=peer,
                 reason=violation.reason,
                 relay=relay,
-                backlog=evidence_of(before, batch, key),
+                backlog=build_backlog_evidence(progress, batch, key),
             )
-            # Any relay can name the node. Without TLS, nobody has a name to blame.
+            # A relay can claim any node ID, so attribute the incident to the caller, unless it is anonymous (no TLS).
             if (caller := current_client()) is not None:
                 await self._link_manager.record_caller_incident(caller.identity, incident, journal)
             else:
@@ -100,79 +105,88 @@ class Deposits:
         return ack
 
     def _home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
-        """Returns the home of the deposit's node. Raises `_Postponed`."""
+        """Returns the node's home. Raises `_DepositDeferred` if this relay cannot currently deposit reports for the node."""
         facts = self._link_manager.replica.state
         try:
             check_names(deposit.node, deposit.source)
             home = find_home(facts, self._link_manager.controller, deposit.node)
-        except ConnectionRejected as refusal:
-            raise _Postponed(str(refusal)) from refusal
+        except ConnectionRejected as error:
+            raise _DepositDeferred(str(error)) from error
         if home is None:
-            raise _Postponed(f"{deposit.node} is not known here")
-        if is_backlog_refused(facts, home.domain, deposit.node):
-            raise _Postponed(
-                f"{deposit.node} is isolated: no report of it is taken until it is released"
+            raise _DepositDeferred(f"node {deposit.node} not found")
+        if is_backlog_rejected(facts, home.domain, deposit.node):
+            raise _DepositDeferred(
+                f"node {deposit.node} is isolated; its reports are rejected until it is released"
             )
-        recorded = LINK_STATE.read(facts, home.domain, f"nodes/{deposit.node}")
-        if deposit.node != relay and (recorded is None or recorded.relay != relay):
-            raise _Postponed(f"{deposit.node} did not come through relay {relay} last")
+        link_state = LINK_STATE.read(facts, home.domain, f"nodes/{deposit.node}")
+        if deposit.node != relay and (link_state is None or link_state.relay != relay):
+            raise _DepositDeferred(
+                f"the last connection of node {deposit.node} was not through relay {relay}"
+            )
         return home
 
     def _key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
-        """Returns the key that must have signed the deposit. Raises `_Postponed`."""
+        """Returns the key that must have signed the deposit. Raises `_DepositDeferred` if the node has no trusted key."""
         facts = self._link_manager.replica.state
         key = pinned_key(facts, home.domain, deposit.node)
         if not key:
-            raise _Postponed(f"no key of {deposit.node} is pinned")
+            raise _DepositDeferred(f"node {deposit.node} has no pinned agent key")
         if self._link_manager.authenticator is not None and not is_bound_to_certificate(
             facts, self._link_manager.replica.revocations, home.domain, deposit.node
         ):
-            raise _Postponed(
-                f"no certificate has vouched for the key of {deposit.node} yet, or the one that did was revoked"
+            raise _DepositDeferred(
+                f"the agent key of node {deposit.node} is not bound to a certificate, or the "
+                "certificate was revoked"
             )
         return key
 
     async def _commit(
-        self, home: Home, staging: Staging, journal: Journal, ack: relay_pb2.DepositAck
+        self, home: Home, staging: StagedBacklog, journal: Journal, ack: relay_pb2.DepositAck
     ) -> None:
-        """Commits the new reports of a verified batch. Stops at one that lacks its blobs here, or must wait."""
-        at = Reporter(home.domain, staging.node, staging.source)
-        highest = ack.sequence = highest_report(self._link_manager.replica.state, *at)
-        if staging.first > highest + 1:
-            ack.problem = f"report {staging.first} came where {highest + 1} was expected"
+        """Commits the new reports of a verified batch, up to the first report that is throttled or has
+        missing blobs.
+        """
+        reporter = Reporter(home.domain, staging.node, staging.source)
+        last_committed = ack.sequence = last_report_sequence(
+            self._link_manager.replica.state, *reporter
+        )
+        if staging.first > last_committed + 1:
+            ack.problem = (
+                f"report is out of sequence: expected {last_committed + 1}, got {staging.first}"
+            )
             return
-        new: list[CheckedReport] = []
+        new_reports: list[CheckedReport] = []
         try:
-            for raw in staging.reports[highest + 1 - staging.first :]:
+            for raw in staging.reports[last_committed + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
                 chunks = (
-                    ContentClaim(home.domain, digest) for digest in chunks_of(report.inventory)
+                    ContentClaim(home.domain, digest)
+                    for digest in inventory_chunk_digests(report.inventory)
                 )
                 if await self._link_manager.blobs.missing_for_owners(chunks):
-                    ack.problem = (
-                        f"report {report.sequence} names blobs that only the node can bring"
-                    )
+                    ack.problem = f"report {report.sequence} references blobs that the node must upload itself"
                     break
-                new.append(checked(report))
+                new_reports.append(sanitize_report(report))
             await wait_for_log_space(lambda: self._link_manager.replica.log_storage)
             draft = partial(
                 draft_reports,
                 budgets=self._link_manager.budgets,
-                reporter=at,
-                newest=newest_values(new),
+                reporter=reporter,
+                newest=latest_snapshot_sequences(new_reports),
             )
-            while new:
-                drafted = await commit(journal, partial(draft, reports=new))
-                new = new[drafted.reports :]
-                ack.sequence += drafted.reports
-                if drafted.wait_s:
+            while new_reports:
+                result = await commit(journal, partial(draft, reports=new_reports))
+                new_reports = new_reports[result.reports :]
+                ack.sequence += result.reports
+                if result.wait_s:
                     ack.problem = (
-                        f"{staging.node} sends too many or invalid reports; the rest must wait"
+                        f"node {staging.node} is throttled for sending excessive or invalid reports; "
+                        "the remaining reports are deferred"
                     )
                     return
         except (NodeMoved, InvalidWrite, BlobStoreError, OSError) as error:
             ack.problem = str(error)
 
 
-class _Postponed(Exception):
-    """A deposit cannot be taken now, but it violates nothing."""
+class _DepositDeferred(Exception):
+    """Raised when a deposit cannot be accepted yet. This is not a protocol violation."""

@@ -1,7 +1,7 @@
-"""Applies heartbeats of the nodes behind one relay in batches.
+"""Applies batched heartbeats from the nodes behind a relay.
 
-Maps each index of the relay's stream to a link and to a row of the connectivity table. A batch is one update of this
-table and writes no event.
+Each node index in the relay stream maps to a link and a row in the connectivity table. A batch is applied as one
+vectorized table update, and writes no event.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import numpy.typing as npt
 
 from controller.fleet.connectivity.table import MAX_BACKLOG, ConnectivityTable
 from controller.nodelink.link import Link
-from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.reports import LinkProtocolError
 from souverix.agent.v1 import relay_pb2
 
-#: Initial room for indices. It doubles when it is full.
-FIRST_INDICES = 64
+#: Initial capacity of the per-index arrays, which double when full.
+INITIAL_CAPACITY = 64
 
 _US_PER_S = 1e6
 
@@ -32,33 +32,33 @@ class RelayHeartbeats:
         self._rows = np.zeros(0, np.int64)
 
     def greeted(self, index: int) -> None:
-        """Marks an index as used."""
+        """Marks a node index as in use, growing the arrays if necessary."""
         if index >= len(self._links):
-            more = max(FIRST_INDICES, index + 1, 2 * len(self._links)) - len(self._links)
-            self._links += [None] * more
-            self._used = np.concatenate([self._used, np.zeros(more, np.bool_)])
-            self._linked = np.concatenate([self._linked, np.zeros(more, np.bool_)])
-            self._rows = np.concatenate([self._rows, np.full(more, -1, np.int64)])
+            extra = max(INITIAL_CAPACITY, index + 1, 2 * len(self._links)) - len(self._links)
+            self._links += [None] * extra
+            self._used = np.concatenate([self._used, np.zeros(extra, np.bool_)])
+            self._linked = np.concatenate([self._linked, np.zeros(extra, np.bool_)])
+            self._rows = np.concatenate([self._rows, np.full(extra, -1, np.int64)])
         self._used[index] = True
 
     def opened(self, index: int, link: Link) -> None:
-        """Notes the open link of an index."""
+        """Associates an open link with its node index."""
         self._links[index] = link
         self._linked[index] = True
         self._rows[index] = self._table.rows_of([link.node])[0]
 
     def has_link(self, index: int) -> bool:
-        """Returns whether the handshake under an index is over, and its link is open."""
+        """Returns whether the node at this index has completed its handshake and has an open link."""
         return self._links[index] is not None
 
     def ended(self, index: int) -> None:
-        """Notes that the link of an index has ended. Later heartbeats for it are ignored."""
+        """Detaches the closed link from a node index. Later heartbeats for the index are ignored."""
         self._links[index] = None
         self._linked[index] = False
         self._rows[index] = -1
 
     def excuse(self, now_s: float) -> None:
-        """Notes that heartbeats are held up on the relay's stream, so that its nodes cannot be heard."""
+        """Extends the idle timeout of all links, because heartbeats are delayed on the relay stream."""
         for link in filter(None, self._links):
             link.excused_until_s = max(link.excused_until_s, now_s + link.allowed_silence_s)
 
@@ -67,11 +67,17 @@ class RelayHeartbeats:
         self._used[index] = False
 
     def take(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
-        """Applies a batch. If a node is named twice, the last entry counts. Raises `ProtocolBroken`."""
+        """Applies a heartbeat batch. If a node appears twice, the last entry wins.
+
+        Raises:
+            ProtocolBroken: If the array lengths differ or a node index is unknown.
+        """
         count = len(batch.nodes)
         for name, length in (("rtts_us", len(batch.rtts_us)), ("backlogs", len(batch.backlogs))):
             if length not in (0, count):
-                raise ProtocolBroken(f"{length} {name} came with {count} nodes")
+                raise LinkProtocolError(
+                    f"invalid heartbeat batch: {name} has {length} entries for {count} nodes"
+                )
         if not count:
             return
         nodes = np.fromiter(batch.nodes, np.int64, count)
@@ -80,34 +86,34 @@ class RelayHeartbeats:
         if batch.rtts_us:
             measured_us = np.fromiter(batch.rtts_us, np.float64, count)
             rtts_s = np.where(measured_us > 0, measured_us / _US_PER_S, np.nan)
-        waiting = np.zeros(count, np.int64)
+        backlogs = np.zeros(count, np.int64)
         if batch.backlogs:
             reported = np.fromiter(batch.backlogs, np.uint64, count)
-            waiting = np.minimum(reported, MAX_BACKLOG).astype(np.int64)
+            backlogs = np.minimum(reported, MAX_BACKLOG).astype(np.int64)
         links = self._links
         for index in batch.nodes:
             link = links[index]
             if link is not None:
                 link.heard(now_s)
         for index in nodes[self._linked[nodes] & (self._rows[nodes] < 0)].tolist():
-            # A new node gets its row with its first answer.
+            # A new node is only assigned a table row when its first frame after the welcome arrives.
             if (link := links[index]) is not None:
                 self.opened(index, link)
         if self._layout != self._table.layout:
             self._look_up()
         rows = self._rows[nodes]
-        known = rows >= 0
-        if not known.all():
-            rows, rtts_s, waiting = rows[known], rtts_s[known], waiting[known]
-        self._table.heard_all(rows, rtts_s, waiting, now_s)
+        has_row = rows >= 0
+        if not has_row.all():
+            rows, rtts_s, backlogs = rows[has_row], rtts_s[has_row], backlogs[has_row]
+        self._table.heard_all(rows, rtts_s, backlogs, now_s)
 
     def _check(self, nodes: npt.NDArray[np.int64]) -> None:
-        inside = nodes < len(self._links)
-        wrong = ~inside
-        wrong[inside] = ~self._used[nodes[inside]]
-        if wrong.any():
-            index = int(nodes[np.argmax(wrong)])
-            raise ProtocolBroken(f"a heartbeat came under index {index}, which no node has")
+        in_range = nodes < len(self._links)
+        invalid = ~in_range
+        invalid[in_range] = ~self._used[nodes[in_range]]
+        if invalid.any():
+            index = int(nodes[np.argmax(invalid)])
+            raise LinkProtocolError(f"received a heartbeat for unknown node index {index}")
 
     def _look_up(self) -> None:
         """Looks up all rows again. The table may have reused rows after nodes were removed from it."""

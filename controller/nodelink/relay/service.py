@@ -1,4 +1,6 @@
-"""The gRPC service `RelayLinkService`: runs the relays' streams. `NodeLinkService` serves the nodes behind them."""
+"""The `RelayLinkService` gRPC service, which serves relay streams. Relayed nodes share the state of
+`NodeLinkService`.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,11 @@ from controller.nodelink.handshake import (
     find_home,
     next_frame,
 )
-from controller.nodelink.link import NOT_LEADER_MESSAGE, goodbye
+from controller.nodelink.link import NOT_LEADER_MESSAGE, build_goodbye
 from controller.nodelink.link_manager import LinkManager
-from controller.nodelink.relay.deposits import Deposits
+from controller.nodelink.relay.deposits import DepositHandler
 from controller.nodelink.relay.stream import MAX_MESSAGE_BYTES, MAX_NODES_PER_RELAY, RelayStream
-from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.reports import LinkProtocolError
 from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.replica.journal import Journal
 from federation.events.aspects import NODE_SPEC
@@ -39,31 +41,31 @@ _log = logging.getLogger(__name__)
 Request = relay_pb2.RelayLinkServiceConnectRequest
 Response = relay_pb2.RelayLinkServiceConnectResponse
 
-#: Relays that may be connected at once. Each may carry thousands of nodes.
+#: Maximum number of connected relays. Each may carry thousands of nodes.
 MAX_RELAYS = 1_000
 
-#: Deposits of one relay that may be committed at once.
+#: Maximum number of deposits that one relay may have in flight.
 MAX_CONCURRENT_DEPOSITS = 4
 
-#: Retry delay for a relay that is rejected for no fault of its own.
+#: Retry delay for a relay that is rejected because of a controller-side problem.
 BUSY_RETRY_S = 5.0
 
 
 class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
-    """Serves relays. Streams exist only while `run` runs."""
+    """Serves relay streams while `run` is active."""
 
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
         self._replica = link_manager.replica
-        self._deposits = Deposits(link_manager)
-        #: There are few relays, so they keep the timing of a small zone.
+        self._deposits = DepositHandler(link_manager)
+        #: There are few relays, so their heartbeat interval is not scaled with the node count.
         self._timing = replace(link_manager.links.timing, nodes=0)
         self._suspended_fragments = SuspendedFragments(MAX_MESSAGE_BYTES)
-        #: The streams of the connected relays, by the relay's id.
+        #: The open streams, by relay ID.
         self.streams: dict[str, RelayStream] = {}
 
     async def run(self, journal: Journal) -> None:
-        """Ends the streams of relays that are silent for too long. Ends all streams when the leadership ends."""
+        """Closes idle relay streams until the leadership term ends, and then closes all streams."""
         try:
             while True:
                 await asyncio.sleep(self._timing.interval_s)
@@ -72,15 +74,15 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                     if now_s - stream.heard_s > stream.allowed_silence_s(
                         self._timing.node_silence_s
                     ):
-                        stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, "no heartbeat came in time")
+                        stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, "heartbeat timed out")
         finally:
             for stream in list(self.streams.values()):
                 stream.end(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
 
     def stop(self) -> None:
-        """Ends the streams of all relays because the process stops."""
+        """Closes all relay streams for process shutdown."""
         for stream in list(self.streams.values()):
-            stream.end(nodelink_pb2.LINK_END_SHUTDOWN, "the controller's process stops")
+            stream.end(nodelink_pb2.LINK_END_SHUTDOWN, "the controller is shutting down")
 
     async def Connect(  # noqa: N802 the method's name in the contract
         self, request_iterator: AsyncIterator[Request], context: Any
@@ -89,14 +91,14 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         try:
             journal = await self._link_manager.serving_journal()
             stream = self._open(await next_frame(request_iterator, "hello"), context.peer())
-        except ConnectionRejected as refusal:
-            body = goodbye(
-                refusal.reason, str(refusal), refusal.retry_after_s, refusal.leader_address
+        except ConnectionRejected as rejection:
+            body = build_goodbye(
+                rejection.reason, str(rejection), rejection.retry_after_s, rejection.leader_address
             ).goodbye
             yield Response(goodbye=body)
             return
         reader = spawn(self._read(stream, journal, request_iterator), on_failure=None)
-        _log.info("relay linked", extra={"relay": stream.relay})
+        _log.info("relay connected", extra={"relay": stream.relay})
         try:
             async for message in stream.frames():
                 yield message
@@ -105,11 +107,12 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             if self.streams.get(stream.relay) is stream:
                 del self.streams[stream.relay]
                 self._suspended_fragments.suspend(stream.relay, stream.flow.reassembler)
-            nodes = len(stream)
+            node_count = len(stream)
             await stream.stop()
             cause = stream.cause or "closed by the relay"
             _log.info(
-                "relay disconnected", extra={"relay": stream.relay, "nodes": nodes, "cause": cause}
+                "relay disconnected",
+                extra={"relay": stream.relay, "nodes": node_count, "cause": cause},
             )
 
     # Handshake.
@@ -143,13 +146,17 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         if spec is not None and spec.kind != node_pb2.NODE_KIND_RELAY:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,
-                f"{hello.relay} is described as {node_pb2.NodeKind.Name(spec.kind)}, which carries no nodes; name the "
-                "relay's own node",
+                f"node {hello.relay} is registered as {node_pb2.NodeKind.Name(spec.kind)}, not as a "
+                "relay; configure the relay with its own node ID",
                 REJECTED_RETRY_S,
             )
 
     def _make_room(self, hello: relay_pb2.RelayHello, now_s: float) -> None:
-        """Replaces an earlier stream of this relay. Rejects another relay of the same name while the first is alive."""
+        """Closes the relay's previous stream, if any.
+
+        Raises:
+            ConnectionRejected: If a different relay with the same ID is alive, or the relay limit is reached.
+        """
         existing = self.streams.get(hello.relay)
         if existing is not None:
             silent_s = now_s - existing.heard_s
@@ -157,8 +164,8 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             if existing.source != hello.source and not existing.is_over and silent_s <= grace_s:
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
-                    f"a relay {hello.relay} is linked already (last heard {silent_s:.1f} s ago); give one of them "
-                    "another id, or wait until the other is silent",
+                    f"another relay is already connected as {hello.relay} (last seen {silent_s:.1f} s "
+                    "ago); give each relay a unique ID, or wait for the other connection to time out",
                     max(1.0, grace_s - silent_s),
                 )
             existing.end(nodelink_pb2.LINK_END_DUPLICATE, "the relay has reconnected")
@@ -166,28 +173,28 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         elif len(self.streams) >= MAX_RELAYS:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
-                f"{len(self.streams)} relays are linked, as many as this controller may hold",
+                f"the controller has reached its limit of {len(self.streams)} connected relays",
                 BUSY_RETRY_S,
             )
 
-    # Open stream.
+    # Established streams.
 
     async def _read(
         self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request]
     ) -> None:
-        """Reads the stream until it ends. Then sets the reason why it ended."""
+        """Reads the stream until it closes or fails, and records the reason."""
         try:
             async with asyncio.TaskGroup() as deposits:
                 with contextlib.suppress(StopAsyncIteration):
                     await self._read_frames(stream, journal, requests, deposits)
             stream.left()
-        except* (ProtocolBroken, FragmentError) as broken:
-            cause = str(broken.exceptions[0])
+        except* (LinkProtocolError, FragmentError) as protocol_errors:
+            cause = str(protocol_errors.exceptions[0])
             _log.warning("relay protocol error", extra={"relay": stream.relay, "error": cause})
             stream.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, REJECTED_RETRY_S)
-        except* Exception as failed:  # noqa: BLE001 one relay's failure must not end the others
-            _log.exception("relay stream failed", extra={"relay": stream.relay}, exc_info=failed)
-            message = "the controller failed on this stream; its log says more"
+        except* Exception as errors:  # noqa: BLE001 one relay's failure must not end the others
+            _log.exception("relay stream failed", extra={"relay": stream.relay}, exc_info=errors)
+            message = "internal error on the relay stream; see the controller log for details"
             stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)
 
     async def _read_frames(
@@ -210,17 +217,19 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                     await stream.take_requests(request.requests)
                 case "deposit":
                     if stream.deposits >= MAX_CONCURRENT_DEPOSITS:
-                        raise ProtocolBroken(
-                            f"more than {MAX_CONCURRENT_DEPOSITS} deposits are under way"
+                        raise LinkProtocolError(
+                            f"too many concurrent deposits from the relay (limit {MAX_CONCURRENT_DEPOSITS})"
                         )
                     stream.deposits += 1
                     deposits.create_task(self._deposit(stream, journal, request.deposit))
                 case "goodbye":
                     return
                 case "hello":
-                    raise ProtocolBroken("a second handshake on one stream")
+                    raise LinkProtocolError(
+                        "unexpected hello frame: the handshake is already complete"
+                    )
                 case _:
-                    raise ProtocolBroken("a frame has no content that this version knows")
+                    raise LinkProtocolError("received an empty or unsupported frame from the relay")
 
     async def _deposit(
         self, stream: RelayStream, journal: Journal, deposit: relay_pb2.Deposit

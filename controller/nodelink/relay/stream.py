@@ -1,6 +1,6 @@
-"""One relay's stream, which carries the frames of many nodes. Each node has an index within the stream.
+"""A relay stream, which multiplexes the frames of many nodes. Each node is identified by an index.
 
-The nodes' frames are handled by `AgentSession`, as those of directly connected nodes.
+`AgentSession` handles each node's frames, just as it does for a directly connected node.
 """
 
 from __future__ import annotations
@@ -12,10 +12,15 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from functools import partial
 
-from controller.nodelink.link import GOODBYE_GRACE_S, MAX_FRAME_BYTES, NOT_LEADER_MESSAGE, goodbye
+from controller.nodelink.link import (
+    GOODBYE_GRACE_S,
+    MAX_FRAME_BYTES,
+    NOT_LEADER_MESSAGE,
+    build_goodbye,
+)
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.relay.heartbeats import RelayHeartbeats
-from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.reports import LinkProtocolError
 from controller.nodelink.session.agent_session import AgentSession
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.tasks import spawn
@@ -26,54 +31,52 @@ from souverix.transport.path import MAX_SILENCE_S, PathEstimate
 Request = relay_pb2.RelayLinkServiceConnectRequest
 Response = relay_pb2.RelayLinkServiceConnectResponse
 
-#: Largest number of frames in one message to or from a relay.
+#: Maximum number of frames in one message to or from a relay.
 MAX_BATCH_FRAMES = 1000
 
 
-#: Largest message that a relay may send in fragments: the largest frame of an agent, in a batch or a deposit.
+#: Maximum size of a reassembled relay message. Fits the largest agent frame, wrapped in a batch or deposit.
 MAX_MESSAGE_BYTES = 2 * MAX_FRAME_BYTES
 
-#: About the size of a signed challenge with its certificates.
+#: Approximate size of a signed challenge, including its certificates.
 CHALLENGE_BYTES = 3 * 1024
 
-#: Time by which a relay's heartbeats may be late before they count as held up, and its nodes are excused.
+#: If a relay's heartbeats are later than this while other data arrives, its nodes' idle timeouts are extended.
 HEARTBEATS_LATE_S = 1.0
 
-#: Frames that may wait for a slow relay. Above this, frames wait in the links of the nodes, which have their own
-#: limits.
+#: Outbox capacity. When the outbox is full, frames queue in the per-node links, which have their own limits.
 MAX_OUTBOX_FRAMES = 4 * MAX_BATCH_FRAMES
 
-#: Answers to the relay itself that may wait: fifty seconds of heartbeats of the largest relay, and its deposits.
-#: A relay that receives nothing for its silence limit disconnects long before. A relay that stays connected but does
-#: not read is disconnected. Nothing is lost, because the relay offers its stored reports again.
+#: Maximum number of queued responses to the relay itself: about 50 seconds of heartbeat and deposit acknowledgements
+#: for the largest relay. A healthy relay times out long before that. On overflow the stream is closed. Nothing is lost,
+#: because the relay resends its buffered reports.
 MAX_ANSWERS = 1024
 
 #: Retry delay for a relay that read too slowly.
 SLOW_RETRY_S = 5.0
 
 
-#: Nodes that one relay may carry: a site, or the footprint of a satellite.
-#: 20,000 nodes with a heartbeat every 5 s make 20 messages per second. All these nodes are affected at once if the
-#: stream is lost.
+#: Maximum number of nodes per relay, enough for a site or a satellite footprint. At a 5 s heartbeat interval, 20,000
+#: nodes produce 20 messages per second. The limit also caps the impact of losing one stream.
 MAX_NODES_PER_RELAY = 20_000
 
-#: Frames of one node that may wait to be read. An agent may have this many in transit: 64 reports and the chunks they
-#: name. Above this, the relay's stream is not read until there is room.
+#: Maximum number of unread frames per node, enough for an agent's 64 in-flight reports and their chunks. At the limit,
+#: the controller stops reading the relay stream.
 MAX_WAITING_FRAMES = 128
 
 
 class _IndexState(enum.Enum):
-    """The use of an index. An index is free again when both sides have sent `closed`."""
+    """The state of a node index. An index can be reused once both sides have sent `closed`."""
 
     OPEN = enum.auto()
-    #: The relay has sent `closed`. The node's stream ends here.
+    #: The relay has sent `closed`, and the controller is shutting down the node's session.
     CLOSED_REMOTE = enum.auto()
-    #: This side has sent `closed`. Frames that the relay sent before it received this are dropped.
+    #: The controller has sent `closed`. Frames that are still in flight from the relay are dropped.
     CLOSED_LOCAL = enum.auto()
 
 
 class _NodeStream:
-    """One node's stream within the relay's: the requests that wait to be read, and the use of its index."""
+    """One node's substream of a relay stream. Iterating over it yields the node's requests."""
 
     def __init__(self) -> None:
         self.state = _IndexState.OPEN
@@ -96,7 +99,7 @@ class _NodeStream:
         return self._waiting.popleft()
 
     async def offer(self, request: nodelink_pb2.ConnectRequest) -> None:
-        """Queues a frame of the node. Waits while too many frames are unread."""
+        """Queues a frame from the node, waiting while the queue is full."""
         while len(self._waiting) >= MAX_WAITING_FRAMES and not self._over:
             self._room.clear()
             await self._room.wait()
@@ -104,7 +107,7 @@ class _NodeStream:
         self._changed.set()
 
     def close(self) -> None:
-        """Ends the input. Frames that wait can still be read."""
+        """Closes the input. Frames that are already queued can still be read."""
         self._over = True
         self._changed.set()
         self._room.set()
@@ -131,7 +134,7 @@ class RelayStream:
         self._late_at_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
         self._has_answered = False
         self._outbox: FairQueue[relay_pb2.RelayedResponse] = FairQueue()
-        #: Signed challenges that wait for room on the line, by index.
+        #: Signed challenges that are waiting for bandwidth, by node index.
         self._challenges: dict[int, relay_pb2.RelayedResponse] = {}
         self._answers: deque[Response] = deque()
         self._goodbye: nodelink_pb2.LinkGoodbye | None = None
@@ -146,16 +149,16 @@ class RelayStream:
 
     @property
     def is_over(self) -> bool:
-        """Returns whether the stream has ended."""
+        """Whether the stream is closed."""
         return self._over
 
     @property
     def cause(self) -> str:
-        """Why this side ended the stream, or "" if it did not."""
+        """Why the controller closed the stream, or an empty string if it did not."""
         return "" if self._goodbye is None else self._goodbye.message
 
     def allowed_silence_s(self, floor_s: float) -> float:
-        """Returns the time without a message after which the stream is dead. `floor_s` is that on a fast path."""
+        """Returns the idle timeout, adjusted for the link's latency. The result is at least `floor_s`."""
         if not self._has_answered:
             return max(floor_s, MAX_SILENCE_S)
         return self.flow.silence_limit_s(floor_s)
@@ -163,19 +166,23 @@ class RelayStream:
     # Incoming frames.
 
     def receive(self, request: Request, now_s: float) -> Request | None:
-        """Returns a message with all its content, or None if there is none yet. Raises `FragmentError`."""
+        """Passes a message to reassembly, and returns the complete message or None if there is none yet.
+
+        Raises:
+            FragmentError: If a fragment is invalid.
+        """
         self.heard_s, self._has_answered = now_s, True
         if now_s > self._late_at_s:
-            # Bytes arrive, but the heartbeats wait behind more of them: the line has become slower.
+            # Data is arriving but heartbeats are not, so they are probably queued behind it on a congested link.
             self._late_at_s = now_s + HEARTBEATS_LATE_S
             self._heartbeats.excuse(now_s)
-        whole = self.flow.receive(request, now_s)
-        if whole is None or request.position:
+        complete_request = self.flow.receive(request, now_s)
+        if complete_request is None or request.position:
             self._to_send.set()
-        return whole
+        return complete_request
 
     def take_heartbeats(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
-        """Applies a batch of heartbeats and acknowledges it. Raises `ProtocolBroken`."""
+        """Applies and acknowledges a heartbeat batch. Raises `LinkProtocolError` if the batch is invalid."""
         self._heartbeats.take(batch, now_s)
         self._late_at_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
         if batch.relay_rtt_us:
@@ -183,10 +190,10 @@ class RelayStream:
         self.answer(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=batch.number)))
 
     async def take_requests(self, batch: relay_pb2.RequestBatch) -> None:
-        """Passes the nodes' frames to their streams, in order. Raises `ProtocolBroken`."""
+        """Routes each frame to its node's substream, in order. Raises `LinkProtocolError` if the batch is invalid."""
         if len(batch.requests) > MAX_BATCH_FRAMES:
-            raise ProtocolBroken(
-                f"{len(batch.requests)} frames came in one batch; at most {MAX_BATCH_FRAMES} are allowed"
+            raise LinkProtocolError(
+                f"too many frames in relay batch: {len(batch.requests)} (limit {MAX_BATCH_FRAMES})"
             )
         for frame in batch.requests:
             match frame.WhichOneof("kind"):
@@ -195,24 +202,24 @@ class RelayStream:
                 case "closed":
                     self._closed_by_relay(frame.node)
                 case _:
-                    raise ProtocolBroken(f"a frame under index {frame.node} says nothing")
+                    raise LinkProtocolError(f"received an empty frame for node index {frame.node}")
 
     async def _take_request(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
         stream = self._streams.get(index)
         if stream is None:
             if not request.HasField("hello"):
-                raise ProtocolBroken(f"a frame came under index {index}, which no node has")
+                raise LinkProtocolError(f"received a frame for unknown node index {index}")
             stream = self._begin(index)
         elif stream.state is _IndexState.CLOSED_REMOTE:
-            raise ProtocolBroken(f"a frame came under index {index} after it was closed")
+            raise LinkProtocolError(f"received a frame for closed node index {index}")
         elif stream.state is _IndexState.CLOSED_LOCAL:
             return
         await stream.offer(request)
 
     def _begin(self, index: int) -> _NodeStream:
         if index >= MAX_NODES_PER_RELAY:
-            raise ProtocolBroken(
-                f"index {index} is too high; a relay carries at most {MAX_NODES_PER_RELAY} nodes"
+            raise LinkProtocolError(
+                f"node index {index} is out of range (limit {MAX_NODES_PER_RELAY} nodes per relay)"
             )
         stream = self._streams[index] = _NodeStream()
         self._heartbeats.greeted(index)
@@ -222,7 +229,7 @@ class RelayStream:
     def _closed_by_relay(self, index: int) -> None:
         stream = self._streams.get(index)
         if stream is None or stream.state is _IndexState.CLOSED_REMOTE:
-            raise ProtocolBroken(f"index {index} was closed, which no node has")
+            raise LinkProtocolError(f"cannot close node index {index}: the index is not open")
         if stream.state is _IndexState.CLOSED_LOCAL:
             self._free(index)
         else:
@@ -231,20 +238,20 @@ class RelayStream:
             self._outbox.drop(index)
             self._room.set()
             if stream.task is not None and not self._heartbeats.has_link(index):
-                # The node may wait for its turn, and reads nothing meanwhile. The task must have begun, to free the
-                # index.
+                # A session that is waiting for admission does not read its input, so cancel it. Defer the cancellation
+                # until the task has started, or its cleanup would not free the index.
                 asyncio.get_running_loop().call_soon(stream.task.cancel)
 
     def _free(self, index: int) -> None:
         del self._streams[index]
         self._heartbeats.freed(index)
 
-    # One node.
+    # Per-node sessions.
 
     async def _serve(self, index: int, stream: _NodeStream) -> None:
-        """Serves a node's stream in the same way as a direct one."""
-        peer, opened = f"{self.peer} relay:{self.relay}", partial(self._heartbeats.opened, index)
-        session = AgentSession(self._link_manager, stream, peer, self.relay, opened)
+        """Runs an agent session over a node's substream."""
+        peer, on_open = f"{self.peer} relay:{self.relay}", partial(self._heartbeats.opened, index)
+        session = AgentSession(self._link_manager, stream, peer, self.relay, on_open)
         try:
             async for response in session.frames():
                 await self._enqueue(relay_pb2.RelayedResponse(node=index, response=response))
@@ -280,13 +287,13 @@ class RelayStream:
     # Outgoing frames.
 
     def answer(self, response: Response) -> None:
-        """Queues an answer to the relay itself. Ends the stream if too many answers wait."""
+        """Queues a response to the relay itself. Closes the stream if the queue is full."""
         if self._over:
             return
         if len(self._answers) >= MAX_ANSWERS:
             self.end(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
-                f"{MAX_ANSWERS} answers wait: the relay reads too slowly",
+                f"send queue is full ({MAX_ANSWERS} responses): the relay is reading too slowly",
                 SLOW_RETRY_S,
             )
             return
@@ -294,10 +301,10 @@ class RelayStream:
         self._to_send.set()
 
     def end(self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0) -> None:
-        """Ends the stream with a goodbye, and drops waiting frames. If the relay does not read, the stream is cut."""
+        """Drops queued frames and sends a goodbye. The stream is cancelled if the relay does not read it in time."""
         if self._over:
             return
-        self._goodbye = goodbye(reason, message, retry_after_s).goodbye
+        self._goodbye = build_goodbye(reason, message, retry_after_s).goodbye
         self.left()
         if self._task is not None:
             self._cancel_timer = asyncio.get_running_loop().call_later(
@@ -305,7 +312,7 @@ class RelayStream:
             )
 
     def left(self) -> None:
-        """Notes that the relay has disconnected."""
+        """Marks the stream as closed and wakes any waiting tasks."""
         self._over = True
         self._to_send.set()
         self._room.set()
@@ -330,7 +337,7 @@ class RelayStream:
                 self._cancel_timer.cancel()
 
     def _next(self) -> Response | None:
-        """Returns the next message, or None. Answers to the relay are small, and wait for nothing else."""
+        """Returns the next message to send, if any. Responses to the relay itself are small and bypass flow control."""
         if self._over:
             return None
         if self._answers:
@@ -341,7 +348,8 @@ class RelayStream:
         if not flow.has_room:
             return None
         max_bytes = flow.fragment_bytes
-        # The newest first: if a whole site returns over a thin line, those who have waited longest are about to leave.
+        # Send challenges in LIFO order. When a whole site reconnects over a slow link, the agents that have waited
+        # longest are about to time out.
         for _ in range(min(len(self._challenges), max(1, max_bytes // CHALLENGE_BYTES))):
             self._outbox.put(self._challenges.popitem()[1])
         if not self._outbox:
@@ -351,7 +359,7 @@ class RelayStream:
         return flow.send(Response(responses=batch), now_s)
 
     async def stop(self) -> None:
-        """Ends the streams of all nodes that the relay carries."""
+        """Stops the sessions of all nodes behind the relay."""
         self.left()
         tasks = [stream.task for stream in self._streams.values() if stream.task is not None]
         for task in tasks:

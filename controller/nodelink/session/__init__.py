@@ -1,1 +1,1 @@
-"""The session of one agent: identification, the return after an absence, and live traffic."""
+"""Agent sessions: authentication, backlog replay and live traffic."""

@@ -18,27 +18,34 @@ from controller.auth.client_identity import current_client
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.facts import Home
-from controller.nodelink.admission import Stage
+from controller.nodelink.admission import ReconnectStage
 from controller.nodelink.agent_keys import (
     draft_pin,
     draft_trust_chain,
     has_encryption_key,
     is_bound_to_certificate,
-    is_recorded,
+    is_trust_chain_recorded,
     pinned_key,
 )
-from controller.nodelink.handshake import ConnectionRejected, check_hello, next_frame, waiting
-from controller.nodelink.incidents import is_backlog_refused
-from controller.nodelink.link import NOT_LEADER_MESSAGE, End, Link, Newcomer, goodbye, idle_clock_s
+from controller.nodelink.handshake import ConnectionRejected, check_hello, count_backlog, next_frame
+from controller.nodelink.incidents import is_backlog_rejected
+from controller.nodelink.link import (
+    NOT_LEADER_MESSAGE,
+    ConnectionAttempt,
+    Link,
+    LinkCloseReason,
+    build_goodbye,
+    idle_clock_s,
+)
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
-from controller.nodelink.report_events import NodeMoved, highest_report
-from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.report_events import NodeMoved, last_report_sequence
+from controller.nodelink.reports import LinkProtocolError
 from controller.nodelink.session.identification import Identification
 from controller.nodelink.session.reconnect import Reconnect
 from controller.nodelink.session.sealing import Sealer
-from controller.nodelink.session.signed_frames import SignedFrames
+from controller.nodelink.session.signed_frames import SignedFrameVerifier
 from controller.nodelink.session.visits import answer_leave_request, connect_interval_s
-from controller.nodelink.session_states import Session, SessionState, Step
+from controller.nodelink.session_states import NodeSession, SessionState, SessionTrigger
 from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
@@ -62,9 +69,10 @@ TOKEN_BYTES = 16
 
 @asynccontextmanager
 async def _while_leading(journal: Journal) -> AsyncIterator[None]:
-    """Interrupts the block with `ConnectionRejected` if the replica loses its leadership.
+    """Interrupts the block with `ConnectionRejected` if the replica loses leadership.
 
-    After such a loss, `commit` waits to be cancelled. A handshake has no link yet whose end would cancel it.
+    After leadership is lost, `commit` blocks until it is cancelled. Closing the link normally cancels it, but during
+    the handshake there is no link yet.
     """
     scope, is_active = asyncio.timeout(None), True
 
@@ -86,9 +94,14 @@ async def _while_leading(journal: Journal) -> AsyncIterator[None]:
 
 
 class AgentSession:
-    """One agent's session. `opened` is called with its link.
+    """One agent's session.
 
-    `peer` is the address the agent calls from, and `relay` the relay it comes through, or "".
+    Args:
+        link_manager: The state shared by all sessions.
+        requests: The frames from the agent.
+        peer: The agent's network address.
+        relay: The ID of the agent's relay, or an empty string for a direct connection.
+        on_open: Called with the link when the handshake succeeds.
     """
 
     def __init__(
@@ -97,20 +110,20 @@ class AgentSession:
         requests: AsyncIterator[Request],
         peer: str,
         relay: str = "",
-        opened: Callable[[Link], None] = lambda link: None,
+        on_open: Callable[[Link], None] = lambda link: None,
     ) -> None:
         self._relay = relay
-        self._opened = opened
+        self._opened = on_open
         self._link_manager = link_manager
         self._requests = requests
         self._peer = peer
-        self._session = Session(secrets.token_bytes(TOKEN_BYTES))
+        self._session = NodeSession(secrets.token_bytes(TOKEN_BYTES))
         self._reconnect: Reconnect | None = None
-        #: Seals the frames for the agent. None without TLS.
+        #: Authenticates outgoing frames. None without TLS.
         self._sealer: Sealer | None = None
         #: Verifies signed frames. Set only if the stream was opened with a relay's certificate.
-        self._signed_frames: SignedFrames | None = None
-        #: The round trip of challenge and proof.
+        self._signed_frames: SignedFrameVerifier | None = None
+        #: The time between sending the challenge and receiving the proof.
         self._rtt_s = 0.0
         self._reader: asyncio.Task[None] | None = None
 
@@ -133,17 +146,17 @@ class AgentSession:
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
             async with (
-                self._link_manager.admission.places.take(Stage.PROOF),
+                self._link_manager.admission.places.take(ReconnectStage.PROOF),
                 _while_leading(journal),
             ):
                 identification.check_unchanged(home)
                 await identification.prove(home, nonce, proof)
                 reconnect = await self._open(identification, home)
-        except ConnectionRejected as refusal:
-            busy = refusal.reason == nodelink_pb2.LINK_END_BUSY
-            self._session.move(Step.RATE_LIMITED if busy else Step.REJECTED)
-            frame = goodbye(
-                refusal.reason, str(refusal), refusal.retry_after_s, refusal.leader_address
+        except ConnectionRejected as rejection:
+            is_busy = rejection.reason == nodelink_pb2.LINK_END_BUSY
+            self._session.move(SessionTrigger.RATE_LIMITED if is_busy else SessionTrigger.REJECTED)
+            frame = build_goodbye(
+                rejection.reason, str(rejection), rejection.retry_after_s, rejection.leader_address
             )
             frame.fence.CopyFrom(self._link_manager.fence(0))
             yield frame
@@ -157,24 +170,30 @@ class AgentSession:
             self.close()
 
     def close(self) -> None:
-        """Ends the session. May be called more than once, and before the link is open."""
+        """Closes the session. Safe to call more than once, and before the link is open."""
         if self._reader is not None:
             self._reader.cancel()
-        self._session.move(Step.LOST)
+        self._session.move(SessionTrigger.LOST)
         if self._reconnect is None:
             return
         link, link_manager = self._reconnect.link, self._link_manager
         self._reconnect.lost()
         if not link_manager.links.remove(link):
             return
-        link.left(End("connection_lost", "the stream broke"))
+        link.left(LinkCloseReason("connection_lost", "the connection was lost"))
         link_manager.suspended_fragments.suspend(link.node, link.flow.reassembler)
         link_manager.dispatcher.link_closed(link)
         link_manager.connectivity.link_closed(link)
         link_manager.attestation.link_closed(link)
-        ended = link.end_reason
-        cause = VISIT_COMPLETE if link.has_completed_visit() else ended.reason if ended else ""
-        _log.info("link ended", extra={"node": link.node, "cause": cause})
+        close_reason = link.end_reason
+        cause = (
+            VISIT_COMPLETE
+            if link.has_completed_visit()
+            else close_reason.reason
+            if close_reason
+            else ""
+        )
+        _log.info("link closed", extra={"node": link.node, "cause": cause})
 
     # Handshake.
 
@@ -188,7 +207,7 @@ class AgentSession:
                 self._link_manager.authenticator.credentials.current, hello, frame
             )
             frame = self._sealer.challenge
-        self._session.move(Step.CAPACITY_FREE)
+        self._session.move(SessionTrigger.CAPACITY_FREE)
         return frame
 
     async def _open(self, identification: Identification, home: Home) -> Reconnect:
@@ -222,30 +241,36 @@ class AgentSession:
             )
             if key != hello.public_key:
                 await identification.refuse_key(home, key, certificate_owner)
-        held = bounded(hello.trust) if hello.HasField("trust") else None
-        # The certificate by which the agent proved its identity is recorded if it is a new one.
+        installed_trust = bounded(hello.trust) if hello.HasField("trust") else None
+        # Record the certificate that the agent authenticated with, if it is new.
         if (
             certificate_owner is not None
             and link_manager.authenticator is not None
-            and not is_recorded(facts, home.domain, hello.node, certificate_owner, held)
+            and not is_trust_chain_recorded(
+                facts, home.domain, hello.node, certificate_owner, installed_trust
+            )
         ):
             chain = link_manager.authenticator.chain_of(certificate_owner)
             await commit(
                 journal,
                 lambda p: draft_trust_chain(
-                    p, home.domain, hello.node, certificate_owner, chain, held
+                    p, home.domain, hello.node, certificate_owner, chain, installed_trust
                 ),
             )
         identification.check_unchanged(home)
         now_s = time.monotonic()
         fingerprint = certificate_owner.fingerprint if certificate_owner is not None else ""
-        link_manager.make_room(hello, Newcomer(self._peer, self._relay, fingerprint, now_s))
-        highest = highest_report(facts, home.domain, hello.node, hello.source)
-        backlog = waiting(hello, highest)
-        if is_backlog_refused(facts, home.domain, hello.node):
-            self._session.move(Step.PROVED_ISOLATED)
+        link_manager.make_room(
+            hello, ConnectionAttempt(self._peer, self._relay, fingerprint, now_s)
+        )
+        last_committed = last_report_sequence(facts, home.domain, hello.node, hello.source)
+        backlog = count_backlog(hello, last_committed)
+        if is_backlog_rejected(facts, home.domain, hello.node):
+            self._session.move(SessionTrigger.PROVED_ISOLATED)
         else:
-            self._session.move(Step.PROVED_BEHIND if backlog else Step.PROVED_IN_SYNC)
+            self._session.move(
+                SessionTrigger.PROVED_BEHIND if backlog else SessionTrigger.PROVED_IN_SYNC
+            )
         link = Link(
             hello.node,
             home.domain,
@@ -262,9 +287,9 @@ class AgentSession:
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         client = current_client()
         if certificate_owner is not None and client is not None:
-            is_own = client.fingerprint == certificate_owner.fingerprint
-            link.relayed_certificate = None if is_own else certificate_owner
-        # Without an exchange key, the agent's proof does not cover this key, and a relay could put its own there.
+            is_direct = client.fingerprint == certificate_owner.fingerprint
+            link.relayed_certificate = None if is_direct else certificate_owner
+        # Without an exchange key, the proof does not cover the encryption key, so a relay could substitute its own.
         if hello.exchange_key or link.relayed_certificate is None:
             link.encryption_key = encryption_key.public_key
         link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
@@ -272,29 +297,29 @@ class AgentSession:
         link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
         link.flow.start(hello.resumption.held)
         link.note_held(hello)
-        link.installed_trust = held if self._sealer is not None else None
+        link.installed_trust = installed_trust if self._sealer is not None else None
         link.connect_interval_s = connect_interval_s(hello)
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(
-            link_manager, link, highest, journal, hello.public_key
+            link_manager, link, last_committed, journal, hello.public_key
         )
-        # A relay's certificate can also open a stream of its own for a node.
+        # Check the certificate rather than `self._relay`, because a relay can also open a direct stream for a node.
         if client is not None and client.identity.kind is Kind.RELAY:
-            self._signed_frames = SignedFrames(
+            self._signed_frames = SignedFrameVerifier(
                 link_manager.verifier, hello.public_key, self._session.token
             )
-        self._welcome(link, highest)
+        self._welcome(link, last_committed)
         _log.info("link opened", extra={"node": link.node, "agent": hello.agent_version})
         return reconnect
 
-    def _welcome(self, link: Link, highest: int) -> None:
+    def _welcome(self, link: Link, last_committed: int) -> None:
         link_manager = self._link_manager
         timing = link_manager.links.timing
         welcome = nodelink_pb2.Welcome(
             domain=link.domain,
             heartbeat_interval=timedelta(seconds=timing.interval_s),
             silence_limit=timedelta(seconds=timing.leader_silence_s),
-            reports_acknowledged=highest,
+            reports_acknowledged=last_committed,
             session_token=self._session.token,
             locked=self._session.state is not SessionState.LIVE,
             signed=self._signed_frames is not None,
@@ -306,7 +331,8 @@ class AgentSession:
         if self._session.state is SessionState.QUARANTINED:
             isolated = nodelink_pb2.Isolated(
                 reason="BACKLOG_REJECTED",
-                message="the backlog was refused before, and nobody has released the node since",
+                message="the node is still quarantined because its backlog was rejected; an operator "
+                "must release it",
             )
             link.send(Response(isolated=isolated))
         link_manager.dispatcher.link_opened(link)
@@ -315,10 +341,10 @@ class AgentSession:
         link_manager.drift_corrector.link_opened(link)
         link_manager.trust_updates.link_opened(link)
 
-    # Open link.
+    # Established link.
 
     async def _serve(self, reconnect: Reconnect) -> None:
-        """Reads the stream and commits its reports until one of them ends. Then sets the reason why the link ended."""
+        """Runs the reader, report intake and replay tasks until any of them exits, and records why the link closed."""
         link = reconnect.link
         tasks = {
             asyncio.create_task(self._read(reconnect)),
@@ -329,17 +355,17 @@ class AgentSession:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
-        except (ProtocolBroken, FragmentError, InvalidWrite, BlobStoreError) as error:
+        except (LinkProtocolError, FragmentError, InvalidWrite, BlobStoreError) as error:
             link.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_broken", str(error))
         except NodeMoved as error:
             link.end(nodelink_pb2.LINK_END_MOVED, "moved", str(error))
         except OSError as error:
-            message = f"blobs cannot be read now ({error}); an operator must look at their disk"
+            message = f"the controller failed to read its blob store: {error}; check the controller's disk"
             reason = nodelink_pb2.LINK_END_UNSPECIFIED
             link.end(reason, "values_not_read", message, retry_after_s=BUSY_RETRY_S)
         except Exception as error:  # noqa: BLE001 one link's failure must not end the others
             _log.exception("agent link failed", extra={"node": link.node}, exc_info=error)
-            message = "the controller failed on this link; its log says more"
+            message = "internal error on the agent link; see the controller log for details"
             link.end(nodelink_pb2.LINK_END_UNSPECIFIED, "controller_failed", message)
         finally:
             for task in tasks:
@@ -361,12 +387,14 @@ class AgentSession:
                 continue
             kind = request.WhichOneof("kind") or ""
             if kind and not self._session.takes(kind):
-                raise ProtocolBroken(f"a {kind} is out of place while {self._session.state.name}")
+                raise LinkProtocolError(
+                    f"unexpected {kind} frame in session state {self._session.state.name}"
+                )
             match kind:
                 case "heartbeat":
-                    _take_heartbeat(link, request.heartbeat)
-                    measured = (link.rtt_s, link.backlog_reports, link.heard_s)
-                    link_manager.replica.connectivity.heard(link.node, *measured)
+                    _handle_heartbeat(link, request.heartbeat)
+                    measurements = (link.rtt_s, link.backlog_reports, link.heard_s)
+                    link_manager.replica.connectivity.heard(link.node, *measurements)
                 case "report":
                     reconnect.intake.offer(request.report)
                 case "chunk":
@@ -382,12 +410,12 @@ class AgentSession:
                     answer_leave_request(link_manager, link, request.leave_request)
                 case "goodbye":
                     await reconnect.intake.finish()
-                    link.left(End("agent_stopped", request.goodbye.reason[:200]))
+                    link.left(LinkCloseReason("agent_stopped", request.goodbye.reason[:200]))
                     return
-        link.left(End("connection_lost", "the agent closed the stream"))
+        link.left(LinkCloseReason("connection_lost", "the agent closed the stream"))
 
 
-def _take_heartbeat(link: Link, heartbeat: nodelink_pb2.AgentHeartbeat) -> None:
+def _handle_heartbeat(link: Link, heartbeat: nodelink_pb2.AgentHeartbeat) -> None:
     link.backlog_reports = min(heartbeat.backlog_reports, MAX_BACKLOG)
     if heartbeat.HasField("rtt"):
         link.rtt_s = min(max(0.0, heartbeat.rtt.seconds + heartbeat.rtt.nanos / 1e9), MAX_RTT_S)

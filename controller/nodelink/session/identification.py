@@ -1,8 +1,9 @@
-"""Checks that an agent really is the agent of the node it names.
+"""Authenticates an agent as the node that it claims to be.
 
-The checks are: the client certificate, the pinned key, the proof that the agent holds this key, and the certificate
-that is bound to it. A failed check records an incident, but anybody can name any node. So the incident is the named
-node's only if the caller has presented that node's certificate or key. Otherwise it is the caller's own.
+The checks cover the client certificate, the pinned key, proof of possession of that key, and the certificate that the
+key is bound to. A failed check records an incident. Because any caller can claim any node ID, the incident is only
+recorded against that node if the caller presented the node's certificate or key. Otherwise it is recorded against the
+caller.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from controller.nodelink.handshake import (
     REJECTED_RETRY_S,
     ConnectionRejected,
     check_encryption_key,
+    count_backlog,
     find_home,
-    waiting,
 )
 from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
-from controller.nodelink.report_events import highest_report
+from controller.nodelink.report_events import last_report_sequence
 from controller.replica.journal import Journal
 from controller.replica.node_rules import current_freshness
 from federation.events.aspects import NODE_SPEC, TRUST_CHAIN
@@ -43,12 +44,12 @@ from souverix.trust.identity import Identity, Kind
 from souverix.trust.keys import is_signed_by_tls_key
 from souverix.v1 import node_pb2, reconnect_pb2
 
-#: Longest accepted signature: ECDSA P-256 in DER has at most 72 bytes.
+#: Maximum signature size. A DER-encoded ECDSA P-256 signature is at most 72 bytes.
 MAX_SIGNATURE_BYTES = 72
 
 
 class Identification:
-    """The checks of one handshake. `peer` is the agent's address; `relay` the id of its relay, or ""."""
+    """Authenticates one handshake. `peer` is the agent's address, and `relay` is the ID of its relay, if any."""
 
     def __init__(
         self,
@@ -65,23 +66,27 @@ class Identification:
         self.relay = relay
         #: False if the node must still be enrolled.
         self.is_known = True
-        #: Whether the caller has presented the named node's certificate or its pinned key. Without TLS, nobody has a
-        #: name.
+        #: Whether the caller has presented the claimed node's certificate or pinned key. Always True without TLS, where
+        #: there is no other identity to attribute an incident to.
         self._is_own = current_client() is None
-        #: The owner of the certificate that is bound to the agent's key. None without TLS.
+        #: The identity in the certificate that the agent key is bound to, or None without TLS.
         self.certificate_owner: ClientIdentity | None = None
-        #: The node's key for secret values, or an empty message.
+        #: The node's secret encryption key, or an empty message.
         self.encryption_key = reconnect_pb2.EncryptionKey()
 
     async def check_hello(self) -> Home:
-        """Returns the node's home, or its future home if it must enroll. Raises `ConnectionRejected`."""
+        """Checks the claimed identity and returns the node's home, or the home that it will get on enrollment.
+
+        Raises:
+            ConnectionRejected: If the caller may not connect to this controller as that node.
+        """
         link_manager, hello, now_s = self._link_manager, self.hello, time.monotonic()
         await self._check_client()
         facts = link_manager.replica.state
         try:
             home = find_home(facts, link_manager.controller, hello.node)
-        except ConnectionRejected as refusal:
-            if refusal.reason == nodelink_pb2.LINK_END_MOVED:
+        except ConnectionRejected as rejection:
+            if rejection.reason == nodelink_pb2.LINK_END_MOVED:
                 await self._check_duplicate(now_s)
             raise
         if home is None:
@@ -94,30 +99,37 @@ class Identification:
         return home
 
     async def wait_for_turn(self, home: Home) -> None:
-        """Returns when the controller has time for this agent. Raises `ConnectionRejected`."""
+        """Waits in the admission queue. Raises `ConnectionRejected` if the controller is full or too busy."""
         link_manager, hello, client = self._link_manager, self.hello, current_client()
         link_manager.check_room(hello.node)
-        highest = highest_report(link_manager.replica.state, home.domain, hello.node, hello.source)
+        last_committed = last_report_sequence(
+            link_manager.replica.state, home.domain, hello.node, hello.source
+        )
         caller = client.principal if client is not None else ""
-        await link_manager.admission.admit(hello, caller, is_behind=waiting(hello, highest) > 0)
+        await link_manager.admission.admit(
+            hello, caller, is_behind=count_backlog(hello, last_committed) > 0
+        )
 
     def check_unchanged(self, home: Home) -> None:
-        """Raises `ConnectionRejected` if the leadership has ended, or the node has moved or is deleted, since its
-        hello; or if its certificate was refused since its proof.
+        """Rechecks the conditions that can change during the handshake.
+
+        Raises:
+            ConnectionRejected: If the replica has lost leadership, the node was moved or deleted, or the node
+                certificate is no longer valid.
         """
         link_manager, node = self._link_manager, self.hello.node
         if link_manager.journal is not self.journal:
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
-        present = find_home(link_manager.replica.state, link_manager.controller, node)
-        if present is not None and present != home:
-            message = f"{node} lives in {present.domain} now"
+        current_home = find_home(link_manager.replica.state, link_manager.controller, node)
+        if current_home is not None and current_home != home:
+            message = f"node {node} has moved to domain {current_home.domain}"
             raise ConnectionRejected(nodelink_pb2.LINK_END_MOVED, message)
         authenticator, owner = link_manager.authenticator, self.certificate_owner
         if authenticator and owner and (cause := authenticator.refusal_reason(owner)):
             raise ConnectionRejected(nodelink_pb2.LINK_END_IDENTITY, cause, REJECTED_RETRY_S)
 
     async def prove(self, home: Home, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
-        """Checks the answer to the challenge. Raises `ConnectionRejected`."""
+        """Verifies the agent's response to the challenge. Raises `ConnectionRejected` if any check fails."""
         hello, self.encryption_key = self.hello, proof.encryption_key
         check_encryption_key(self.encryption_key)
         fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
@@ -126,7 +138,7 @@ class Identification:
         if hello.exchange_key:
             message += proof_attachments(proof)
         if not self._link_manager.verifier.verify(hello.public_key, message, proof.signature):
-            evidence = f"the proof is not signed with key {key_id}"
+            evidence = f"the handshake proof is not signed with key {key_id}"
             await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
         if self._link_manager.authenticator is not None:
             await self._check_key_binding(
@@ -149,9 +161,9 @@ class Identification:
         message = key_binding_message(*fields, hello.public_key, nonce)
         try:
             certificate_owner = check_key_binding(authenticator, binding, message)
-        except KeyBindingRefused as refusal:
+        except KeyBindingRejected as rejection:
             kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED
-            await self._refuse(home, kind, refusal.evidence, key_id, reason=refusal.reason)
+            await self._refuse(home, kind, rejection.evidence, key_id, reason=rejection.reason)
         identity = certificate_owner.identity
         if identity.name != hello.node or not self._is_of(
             identity, (Kind.NODE, Kind.RELAY), home.domain
@@ -170,90 +182,98 @@ class Identification:
         self.certificate_owner = certificate_owner
 
     async def _check_hardware(self, home: Home, certificate_owner: ClientIdentity) -> None:
-        """Refuses a key for secrets that is not the bound one, and a newcomer without the TPM that is demanded."""
+        """Rejects an encryption key that differs from the TPM binding, and a new node that lacks a required TPM."""
         facts, node = self._link_manager.replica.state, self.hello.node
         binding = read_active_binding(facts, home.domain, node)
         if binding is not None and self.encryption_key.public_key not in (b"", binding.secrets_key):
             await self._refuse(
                 home,
                 reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED,
-                "its key for secrets is not the one in its TPM",
+                "the secret encryption key does not match the key in the node's TPM",
                 compute_key_id(self.hello.public_key),
                 reason="KEY_NOT_BOUND",
                 certificate_owner=certificate_owner,
             )
-        # A certificate that was issued by hand has passed no enrollment.
+        # A manually issued certificate bypasses enrollment, so enforce the hardware key requirement here as well.
         if (
             binding is None
             and not pinned_key(facts, home.domain, node)
-            and (demanding := domain_requiring_hardware_keys(facts, home.domain))
+            and (requiring_domain := domain_requiring_hardware_keys(facts, home.domain))
             and not self._may_have_key_files(home, certificate_owner)
         ):
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_IDENTITY,
-                f"HARDWARE_KEYS_REQUIRED: domain {demanding} demands hardware keys; enroll {node} by its TPM",
+                f"HARDWARE_KEYS_REQUIRED: domain {requiring_domain} requires hardware keys; enroll node "
+                f"{node} with its TPM",
                 REJECTED_RETRY_S,
             )
 
     def _may_have_key_files(self, home: Home, certificate_owner: ClientIdentity) -> bool:
-        """Tells whether it is a relay, or has been admitted with this certificate or one of its predecessors."""
+        """Returns whether the node is exempt from the hardware key requirement.
+
+        Relays are exempt, as are nodes that were already admitted with this certificate or one of its predecessors.
+        """
         facts, node = self._link_manager.replica.state, self.hello.node
         if certificate_owner.identity.kind is Kind.RELAY:
             spec = NODE_SPEC.read(facts, home.domain, f"nodes/{node}")
             return spec is None or spec.kind == node_pb2.NODE_KIND_RELAY
-        admitted = {
+        admitted_fingerprints = {
             hashlib.sha256(read_issued_certificate(facts, certificate_owner.domain, node)).digest()
         }
         if chain := TRUST_CHAIN.read(facts, home.domain, f"nodes/{node}"):
-            admitted |= {bytes.fromhex(chain.fingerprint), *chain.renewed_from}
-        line = (bytes.fromhex(certificate_owner.fingerprint), *certificate_owner.renewed_from)
-        return not admitted.isdisjoint(line)
+            admitted_fingerprints |= {bytes.fromhex(chain.fingerprint), *chain.renewed_from}
+        lineage = (bytes.fromhex(certificate_owner.fingerprint), *certificate_owner.renewed_from)
+        return not admitted_fingerprints.isdisjoint(lineage)
 
     def _charge_budget(self, home: Home) -> None:
-        """Takes the handshake from the node's budget, because it can record new keys. Raises `ConnectionRejected`."""
+        """Charges the handshake to the node's budget, because a handshake can write new keys to the event log.
+
+        Raises:
+            ConnectionRejected: If the node is over budget.
+        """
         budgets, node = self._link_manager.budgets, self.hello.node
         if wait_s := budgets.upload_wait_s(home.domain, node):
-            message = (
-                f"{node} has used up its budget for handshakes and blobs (agents.budget_kib_per_s)"
-            )
+            message = f"node {node} has exceeded its budget for handshakes and blobs (agents.budget_kib_per_s)"
             raise ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, max(1.0, wait_s))
         budgets.charge_upload(home.domain, node, self.encryption_key.ByteSize())
 
     async def refuse_key(
-        self, home: Home, pinned: bytes, certificate_owner: ClientIdentity | None
+        self, home: Home, expected_key: bytes, certificate_owner: ClientIdentity | None
     ) -> NoReturn:
-        """Raises `ConnectionRejected` for a key that is not the pinned one, whatever certificate is bound to it."""
+        """Records an incident and raises `ConnectionRejected` because the agent key differs from the pinned key."""
         hello = self.hello
-        offered = compute_key_id(hello.public_key)
-        evidence = f"key {offered} was offered, {compute_key_id(pinned)} is pinned"
-        kind, reason, linked = reconnect_pb2.INCIDENT_KIND_WRONG_KEY, "", ""
+        offered_key_id = compute_key_id(hello.public_key)
+        evidence = (
+            f"agent key {offered_key_id} does not match the pinned key {key_id_of(expected_key)}"
+        )
+        kind, reason, connected_peer = reconnect_pb2.INCIDENT_KIND_WRONG_KEY, "", ""
         if certificate_owner is not None:
             evidence += (
-                f"; certificate {certificate_owner.fingerprint[:16]} of {certificate_owner.identity.principal} vouches "
-                "for the one offered"
+                f"; the new key is bound to certificate {certificate_owner.fingerprint[:16]} of "
+                f"{certificate_owner.identity.principal}"
             )
-            alive = self._live_link()
-            if alive is not None:
+            live_link = self._live_link()
+            if live_link is not None:
                 kind, reason = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED, "ANOTHER_KEY"
-                linked = alive.peer
-                evidence += f", and the node's agent is linked meanwhile, from {linked}"
+                connected_peer = live_link.peer
+                evidence += f", and the original agent is still connected from {connected_peer}"
         advice = (
-            "if the node's agent lost its state directory, an operator gives the old key up with "
-            f"'souverixctl delete agent-key {hello.node} --reason TEXT'"
+            "if the agent lost its state directory, remove the old key with 'souverixctl delete "
+            f"agent-key {hello.node} --reason TEXT'"
         )
         await self._refuse(
             home,
             kind,
             evidence,
-            offered,
+            offered_key_id,
             reason=reason,
-            linked=linked,
+            linked=connected_peer,
             certificate_owner=certificate_owner,
             advice=advice,
         )
 
     async def _check_client(self) -> None:
-        """Rejects an agent with another node's certificate. A relay's certificate may carry nodes of its domain."""
+        """Rejects an agent that uses another node's certificate. A relay may connect for any node in its subtree."""
         client = current_client()
         if client is None:
             return
@@ -274,7 +294,9 @@ class Identification:
         )
 
     async def _check_duplicate(self, now_s: float) -> None:
-        """Records an incident if the node's certificate is used here while the node is linked to its own controller."""
+        """Records an incident if the node certificate is used here while the node is connected to its own
+        controller.
+        """
         link_manager, node, client = self._link_manager, self.hello.node, current_client()
         home = home_of(link_manager.replica.state, f"nodes/{node}")
         if client is None or home is None or client.identity.kind is not Kind.NODE:
@@ -287,8 +309,9 @@ class Identification:
         other_controller = delivering_controller(link_manager.replica.state.authority, home.domain)
         incident = reconnect_pb2.ReconnectIncident(
             kind=reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED,
-            evidence=f"an agent with the node's certificate calls {link_manager.controller} from {self._peer}, "
-            f"while another run of the node's agent is linked at {other_controller}",
+            evidence=f"an agent at {self._peer} used the node certificate to connect to "
+            f"{link_manager.controller} while another agent for the node is connected to "
+            f"{other_controller}",
             source=self._peer,
             reason="ANOTHER_CONTROLLER",
             offered_key_id=compute_key_id(self.hello.public_key),
@@ -297,19 +320,19 @@ class Identification:
         await link_manager.record_incident(home.domain, node, incident, self.journal)
 
     def _is_of(self, identity: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
-        """Returns whether an identity has one of these kinds and belongs to this domain or to a domain above it."""
+        """Returns whether an identity is one of `kinds` and belongs to `domain` or one of its ancestors."""
         return identity.kind in kinds and self._link_manager.reaches(identity, domain)
 
     async def _check_pinned(self, home: Home, certificate_owner: ClientIdentity | None) -> None:
-        pinned = pinned_key(self._link_manager.replica.state, home.domain, self.hello.node)
-        if pinned and pinned != self.hello.public_key:
-            await self.refuse_key(home, pinned, certificate_owner)
+        expected_key = pinned_key(self._link_manager.replica.state, home.domain, self.hello.node)
+        if expected_key and expected_key != self.hello.public_key:
+            await self.refuse_key(home, expected_key, certificate_owner)
 
     def _live_link(self) -> Link | None:
-        """Returns the node's link if its agent was heard recently, else None."""
+        """Returns the node's existing link if it is still alive, otherwise None."""
         link = self._link_manager.links.get(self.hello.node)
-        alive = link is not None and self._link_manager.links.is_alive(link, time.monotonic())
-        return link if alive else None
+        is_alive = link is not None and self._link_manager.links.is_alive(link, time.monotonic())
+        return link if is_alive else None
 
     async def _refuse(
         self,
@@ -323,7 +346,7 @@ class Identification:
         certificate_owner: ClientIdentity | None = None,
         advice: str = "",
     ) -> NoReturn:
-        """Records the incident, and rejects the agent. Raises `ConnectionRejected`."""
+        """Records an incident and raises `ConnectionRejected`."""
         incident = reconnect_pb2.ReconnectIncident(
             kind=kind,
             evidence=evidence,
@@ -336,7 +359,7 @@ class Identification:
         )
         caller = certificate_owner or current_client()
         if not self._is_own and caller is not None:
-            request = f"{caller.identity.principal} asked for a link of {self.hello.node}"
+            request = f"{caller.identity.principal} tried to connect as node {self.hello.node}"
             incident.evidence = f"{request}: {evidence}"
             await self._link_manager.record_caller_incident(caller.identity, incident, self.journal)
         elif self.is_known:
@@ -344,9 +367,7 @@ class Identification:
                 home.domain, self.hello.node, incident, self.journal
             )
         code = reason or enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, kind)
-        message = (
-            f"{code}: this agent is not accepted as the agent of {self.hello.node}: {evidence}"
-        )
+        message = f"{code}: authentication failed for node {self.hello.node}: {evidence}"
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_IDENTITY,
             f"{message}; {advice}" if advice else message,
@@ -355,11 +376,11 @@ class Identification:
 
 
 def _format_identity(identity: Identity) -> str:
-    return f"the certificate is of {identity.principal} of domain {identity.domain}"
+    return f"the certificate was issued to {identity.principal} in domain {identity.domain}"
 
 
-class KeyBindingRefused(Exception):
-    """No valid certificate is bound to the key. `reason` is a stable code."""
+class KeyBindingRejected(Exception):
+    """Raised when an agent key is not bound to a valid certificate. `reason` is a stable error code."""
 
     def __init__(self, reason: str, evidence: str) -> None:
         super().__init__(f"{reason}: {evidence}")
@@ -370,30 +391,33 @@ class KeyBindingRefused(Exception):
 def check_key_binding(
     authenticator: CertificateAuthenticator, binding: nodelink_pb2.KeyBinding, message: bytes
 ) -> ClientIdentity:
-    """Returns the owner of the certificate that is bound to the agent's key. It must have signed `message`.
+    """Verifies that the binding's certificate signed `message`, and returns the identity in that certificate.
 
-    The certificate is verified against the same trust anchors as any caller's. A relay that forwards the key binding
-    can withhold it, but cannot forge it. The caller checks which node the certificate names. Raises `KeyBindingRefused`
-    if the binding is missing, forged, or its certificate is not valid now.
+    The certificate is verified against the same trust anchors as any client certificate. A relay can withhold the
+    binding, but cannot forge it. The caller must check that the identity matches the node.
+
+    Raises:
+        KeyBindingRejected: If the binding is missing or forged, or its certificate is not currently valid.
     """
     if not binding.certificate:
-        raise KeyBindingRefused(
+        raise KeyBindingRejected(
             "VOUCHER_MISSING",
-            "no certificate of the node vouches for the agent's key, and this controller demands one: give the agent "
-            "the node's certificate (--tls), or update it",
+            "the agent key is not bound to a node certificate; start the agent with the node "
+            "certificate (--tls), or upgrade the agent",
         )
     try:
         certificate = parse_der(binding.certificate)
         client = authenticator.of_certificate(to_pem([certificate]))
     except CertificateRefused as error:
-        raise KeyBindingRefused(error.reason.value, str(error)) from error
+        raise KeyBindingRejected(error.reason.value, str(error)) from error
     except ClientRejected as error:
-        raise KeyBindingRefused(error.reason, str(error)) from error
+        raise KeyBindingRejected(error.reason, str(error)) from error
     key = certificate.public_key()
     signature = binding.signature
     if len(signature) > MAX_SIGNATURE_BYTES or not is_signed_by_tls_key(key, message, signature):
-        raise KeyBindingRefused(
+        raise KeyBindingRejected(
             "VOUCHER_FORGED",
-            f"the certificate of {client.identity.principal} did not vouch for this key in this handshake",
+            "the agent key binding was not signed for this handshake by the certificate of "
+            f"{client.identity.principal}",
         )
     return client

@@ -1,4 +1,4 @@
-"""Seals the frames for one agent, so that the agent can tell them from frames that a relay made or changed."""
+"""Seals (authenticates) outgoing frames, so that an agent can detect frames that a relay has forged or modified."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Response = nodelink_pb2.ConnectResponse
 
 
 class Sealer:
-    """Seals the frames of one stream, in the order in which they are sent. `challenge` is its first frame, sealed."""
+    """Seals the frames of one stream, in send order. `challenge` is the stream's first sealed frame."""
 
     def __init__(
         self, credentials: Credentials, hello: nodelink_pb2.AgentHello, challenge: Response
@@ -46,7 +46,7 @@ class Sealer:
         self.challenge = Response(sealed=sealed)
 
     def seal(self, frame: Response) -> Response:
-        """Returns a later frame as it is sent. Those that a relay may make itself need no seal."""
+        """Seals a frame that follows the challenge. Frames that a relay may generate itself are returned unchanged."""
         kind = frame.WhichOneof("kind")
         if kind == "goodbye" or (kind == "heartbeat_ack" and not frame.heartbeat_ack.nonce):
             return frame

@@ -1,23 +1,24 @@
-"""Verifies frames that come through a relay. The agent must sign those that take effect in the log.
+"""Verifies relayed frames. The agent must sign every frame that affects the event log.
 
-An attestation statement is signed with a key that it names itself, and this key is trusted on first use. Without the
-agent's signature, a relay could forge one. Heartbeats are not signed: the relay collects them, and it could always
-claim that a node is silent. Chunks of values are named by their digests. A backlog is signed at its end, but its parts
-are signed here too: otherwise a relay could damage one or leave one out, and the node would be quarantined for it.
+- Attestation statements are signed, because their own key is trusted on first use and a relay could forge one.
+- Replay chunks are signed in addition to the signature at the end of the backlog. Otherwise a relay could corrupt or
+  drop a chunk and get the node quarantined.
+- Heartbeats are not signed. The relay aggregates them, and can always make a node appear offline.
+- Blob chunks are not signed, because they are content-addressed.
 """
 
 from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
-from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.reports import LinkProtocolError
 from federation.events.chain import Verifier
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
 
 
-class SignedFrames:
-    """Verifies the frames of one agent behind a relay, by its key and the token of its session."""
+class SignedFrameVerifier:
+    """Verifies the frames of one relayed agent against its public key and session token."""
 
     def __init__(self, verifier: Verifier, public_key: bytes, token: bytes) -> None:
         self._verifier = verifier
@@ -26,29 +27,32 @@ class SignedFrames:
         self._count = 0
 
     def opened(self, request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest | None:
-        """Returns the frame without its signature, or None for a repeat.
+        """Verifies a frame and returns its content, or None if the frame is a duplicate.
 
-        Raises `ProtocolBroken` if the signature is missing or wrong, or if a frame before this one is missing.
+        Raises:
+            ProtocolBroken: If the signature is missing or invalid, or an earlier frame is missing.
         """
         kind = request.WhichOneof("kind")
         if kind in SIGNED_KINDS:
-            raise ProtocolBroken(f"a {kind} came through a relay unsigned")
+            raise LinkProtocolError(f"relayed {kind} frame is unsigned")
         if kind != "signed":
             return request
         signed = request.signed
         message = signed_frame_message(self._token, signed.number, signed.frame)
         if not self._verifier.verify(self._public_key, message, signed.signature):
-            raise ProtocolBroken("a relayed frame has an invalid signature")
+            raise LinkProtocolError("a relayed frame has an invalid signature")
         if signed.number <= self._count:
             return None
         self._count += 1
         if signed.number != self._count:
-            raise ProtocolBroken(f"signed frame {signed.number} came in place of {self._count}")
+            raise LinkProtocolError(
+                f"signed frame is out of sequence: expected {self._count}, got {signed.number}"
+            )
         try:
             frame = nodelink_pb2.ConnectRequest.FromString(signed.frame)
         except DecodeError as error:
-            raise ProtocolBroken("a signed frame cannot be parsed") from error
+            raise LinkProtocolError("failed to parse signed frame") from error
         if frame.WhichOneof("kind") not in SIGNED_KINDS:
             kinds = ", ".join(sorted(SIGNED_KINDS))
-            raise ProtocolBroken(f"a frame was signed that is none of {kinds}")
+            raise LinkProtocolError(f"signed frame has an unexpected type: must be one of {kinds}")
         return frame

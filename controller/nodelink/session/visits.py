@@ -1,4 +1,4 @@
-"""Lets an agent that connects at intervals leave, once everything that waited for it has been sent (decision 116)."""
+"""Decides when an agent on a scheduled connection may disconnect: once all pending work has been sent to it."""
 
 from __future__ import annotations
 
@@ -8,24 +8,27 @@ from controller.fleet.connectivity.schedule import MAX_INTERVAL_S
 from controller.fleet.connectivity.table import MAX_BACKLOG
 from controller.nodelink.link import Link
 from controller.nodelink.link_manager import LinkManager
-from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.reports import LinkProtocolError
 from souverix.agent.v1 import nodelink_pb2
 
 
 def connect_interval_s(hello: nodelink_pb2.AgentHello) -> float:
-    """Returns the longest time between two visits of an agent; 0 if it stays connected."""
-    return _seconds(hello.connect_interval, MAX_INTERVAL_S)
+    """Returns the agent's maximum interval between connections, or 0 if it is permanently connected."""
+    return _clamp_seconds(hello.connect_interval, MAX_INTERVAL_S)
 
 
 def answer_leave_request(
     link_manager: LinkManager, link: Link, request: nodelink_pb2.LeaveRequest
 ) -> None:
-    """Tells an agent whether it may leave. Raises `ProtocolBroken` if it does not connect at intervals."""
+    """Grants or denies an agent's request to disconnect. Raises `LinkProtocolError` if it has no connection schedule."""
     if not link.connect_interval_s:
-        raise ProtocolBroken("an agent that stays connected asks to leave")
+        raise LinkProtocolError(
+            "unexpected leave request from an agent that has no connection interval"
+        )
     link.backlog_reports = min(request.backlog_reports, MAX_BACKLOG)
     link_manager.replica.connectivity.heard(link.node, None, link.backlog_reports, link.heard_s)
-    # The agent has stayed, because earlier frames brought work. Commands were held back since then.
+    # A repeated request means that the agent stayed connected to finish earlier work. Resume command delivery, which
+    # was paused when the previous request was granted.
     has_stayed, link.granted_leave = link.granted_leave is not None, None
     if has_stayed:
         link_manager.dispatcher.link_opened(link)
@@ -35,13 +38,13 @@ def answer_leave_request(
         or link.awaits_challenge
         or link_manager.dispatcher.has_work_for(link)
     )
-    return_s = link.heard_s + _seconds(request.return_after, link.connect_interval_s)
+    return_s = link.heard_s + _clamp_seconds(request.return_after, link.connect_interval_s)
     if is_granted:
-        # A command behind the answer would count as sent, and never arrive.
+        # Pause delivery. A command queued after the grant would be recorded as sent, but never arrive.
         link.granted_leave = link.heard_s, return_s
         link_manager.dispatcher.link_closed(link)
     link.send(nodelink_pb2.ConnectResponse(leave_answer={"granted": is_granted}))
 
 
-def _seconds(span: Duration, max_s: float) -> float:
-    return min(max(0.0, span.seconds + span.nanos / 1e9), max_s)
+def _clamp_seconds(duration: Duration, max_s: float) -> float:
+    return min(max(0.0, duration.seconds + duration.nanos / 1e9), max_s)

@@ -16,7 +16,7 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.following import Followed, follow
 from controller.fleet.assignment.record import assignment_of, open_steps, write_assignment
-from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import delivery_key
 from controller.fleet.facts import Facts
 from controller.fleet.rollouts.runs import Run
@@ -285,7 +285,7 @@ class Leader:
             command = COMMAND.read(state, domain, subject)
             if command is None or node.name not in command.nodes:
                 continue
-            key = delivery_key(Target(domain, command.command_id, node.name))
+            key = delivery_key(DeliveryTarget(domain, command.command_id, node.name))
             if state.siblings(key):
                 continue
             result = command_pb2.DELIVERY_STATE_EXPIRED

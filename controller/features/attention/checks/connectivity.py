@@ -15,7 +15,7 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.connectivity.schedule import is_visit
+from controller.fleet.connectivity.schedule import is_scheduled_connection
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import effective_ms
 from federation.events.aspects import LINK_STATE
@@ -127,7 +127,7 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
     times_ms = (
         effective_ms(node.facts, node.key(LINK_STATE), write)
         for write in changes
-        if not is_visit(write.body())
+        if not is_scheduled_connection(write.body())
     )
     recent_ms = [time_ms for time_ms in times_ms if time_ms > node.now_ms - window_ms]
     if len(recent_ms) >= flaps:

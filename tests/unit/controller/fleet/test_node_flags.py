@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from controller.fleet.commands.targets import resolve
+from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.node_flags import HAS_BLOBS, LIVES_HERE, may_be
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import EXISTENCE, PLACEMENT
@@ -61,7 +61,7 @@ def shelf() -> Shelf:
 
 
 def test_targets_of_a_domain_are_told_by_their_marks(shelf: Shelf) -> None:
-    placed = resolve(shelf.state, ROOT, command_pb2.Targets(domain=ROOT))
+    placed = resolve_targets(shelf.state, ROOT, command_pb2.Targets(domain=ROOT))
     assert placed == {ROOT: ("n0", "n2", "n4", "n6", "n8")}
     assert shelf.reads == 0
 

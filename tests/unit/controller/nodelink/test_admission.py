@@ -8,17 +8,17 @@ from datetime import timedelta
 
 import pytest
 
-from controller.fleet.connectivity.timing import RETURNS_PER_S, Timing
+from controller.fleet.connectivity.timing import RECONNECTS_PER_S, LinkTiming
 from controller.nodelink import admission as admission_module
 from controller.nodelink.admission import (
+    GRANTS_PER_ITERATION,
     MAX_HOLD_S,
+    MAX_SLOTS,
     MIN_RETRY_S,
-    PLACES,
-    STEPS_PER_TURN,
     STORM_PER_S,
-    Admission,
-    Places,
-    Stage,
+    AdmissionQueue,
+    AdmissionSlots,
+    ReconnectStage,
 )
 from controller.nodelink.handshake import ConnectionRejected
 from controller.nodelink.links import Links
@@ -29,29 +29,29 @@ from tools.lab.waiting import until
 class Step:
     """Takes a place, and keeps it until it is told to end."""
 
-    def __init__(self, places: Places, stage: Stage, begun: list[Step]) -> None:
+    def __init__(self, places: AdmissionSlots, stage: ReconnectStage, begun: list[Step]) -> None:
         self.end = asyncio.Event()
         self.task = asyncio.create_task(self._run(places, stage, begun))
 
-    async def _run(self, places: Places, stage: Stage, begun: list[Step]) -> None:
+    async def _run(self, places: AdmissionSlots, stage: ReconnectStage, begun: list[Step]) -> None:
         async with places.take(stage):
             begun.append(self)
             await self.end.wait()
 
 
-async def occupy(places: Places) -> list[Step]:
+async def occupy(places: AdmissionSlots) -> list[Step]:
     begun: list[Step] = []
-    steps = [Step(places, Stage.REPLAY, begun) for _ in range(PLACES)]
-    await until(lambda: len(begun) == PLACES)
+    steps = [Step(places, ReconnectStage.REPLAY, begun) for _ in range(MAX_SLOTS)]
+    await until(lambda: len(begun) == MAX_SLOTS)
     return steps
 
 
-def admission_of(nodes: int = 0, behind_per_s: float | None = None) -> Admission:
-    return Admission(Links(10_000, Timing(nodes, 2.5, 250.0, 5.0)), behind_per_s, None)
+def admission_of(nodes: int = 0, behind_per_s: float | None = None) -> AdmissionQueue:
+    return AdmissionQueue(Links(10_000, LinkTiming(nodes, 2.5, 250.0, 5.0)), behind_per_s, None)
 
 
 def hello(
-    admission: Admission,
+    admission: AdmissionQueue,
     node: str,
     caller: str = "",
     *,
@@ -72,9 +72,14 @@ def held_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("held_for_ever")
 async def test_later_stages_go_first_and_each_in_the_order_of_arrival() -> None:
-    places, begun = Places(), list[Step]()
+    places, begun = AdmissionSlots(), list[Step]()
     holders = await occupy(places)
-    stages = (Stage.HELLO, Stage.PROOF, Stage.HELLO, Stage.REPLAY)
+    stages = (
+        ReconnectStage.HELLO,
+        ReconnectStage.PROOF,
+        ReconnectStage.HELLO,
+        ReconnectStage.REPLAY,
+    )
     steps = [Step(places, stage, begun) for stage in stages]
     for count, holder in enumerate(holders[: len(steps)], 1):
         holder.end.set()
@@ -83,18 +88,18 @@ async def test_later_stages_go_first_and_each_in_the_order_of_arrival() -> None:
 
 
 async def test_other_work_runs_between_a_few_steps() -> None:
-    places, begun = Places(), list[Step]()
-    steps = [Step(places, Stage.HELLO, begun) for _ in range(PLACES)]
+    places, begun = AdmissionSlots(), list[Step]()
+    steps = [Step(places, ReconnectStage.HELLO, begun) for _ in range(MAX_SLOTS)]
     while (before := len(begun)) < len(steps):
         await asyncio.sleep(0)
-        assert len(begun) - before <= STEPS_PER_TURN
+        assert len(begun) - before <= GRANTS_PER_ITERATION
 
 
 async def test_steps_that_wait_for_their_nodes_lose_their_places() -> None:
-    places, begun = Places(), list[Step]()
+    places, begun = AdmissionSlots(), list[Step]()
     began_s = asyncio.get_running_loop().time()
     holders = await occupy(places)
-    step = Step(places, Stage.HELLO, begun)
+    step = Step(places, ReconnectStage.HELLO, begun)
     await until(lambda: begun == [step])
     assert asyncio.get_running_loop().time() - began_s >= 0.9 * MAX_HOLD_S
     assert not any(holder.task.done() for holder in holders)
@@ -136,7 +141,13 @@ async def test_an_agent_with_a_short_timeout_is_answered_before_it_gives_up() ->
     busy = [each for each in refusals if isinstance(each, ConnectionRejected)]
     assert [each.reason for each in busy] == [nodelink_pb2.LINK_END_BUSY] * 100
     retries_s = sorted(each.retry_after_s - MIN_RETRY_S for each in busy)
-    assert 0 <= retries_s[0] < 10_000 / RETURNS_PER_S / 2 < retries_s[-1] <= 10_000 / RETURNS_PER_S
+    assert (
+        0
+        <= retries_s[0]
+        < 10_000 / RECONNECTS_PER_S / 2
+        < retries_s[-1]
+        <= 10_000 / RECONNECTS_PER_S
+    )
     assert not patient.done()
     holders[0].end.set()
     await patient

@@ -44,7 +44,7 @@ QUARANTINED = lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
 @pytest.fixture(autouse=True)
 def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     """What runs out is looked for often: nobody here waits for seconds."""
-    monkeypatch.setattr("controller.nodelink.attestation.SWEEP_S", 0.1)
+    monkeypatch.setattr("controller.nodelink.attestation.SWEEP_INTERVAL_S", 0.1)
 
 
 def refusals(controller: Controller) -> list[audit_pb2.AuditRecord]:

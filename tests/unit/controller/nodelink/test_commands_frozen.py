@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.commands import deliverer
-from controller.fleet.commands.decommission_steps import command_for
+from controller.fleet.commands.decommission_steps import build_step_command
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC
@@ -83,7 +83,7 @@ async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
     agent = ScriptedAgent(served)
     await agent.greet()
     moved = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
-    step = command_for("n1", moved, 0, "global-control", wall_clock_ms())
+    step = build_step_command("n1", moved, 0, "global-control", wall_clock_ms())
     subject = f"commands/{step.command_id}"
     await served.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
     ping = await issue(served, "n1")

@@ -10,7 +10,7 @@ import pytest
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.commands.issuing import MAX_ACTION_BYTES
-from controller.fleet.commands.messages import NOT_HEARD_OF
+from controller.fleet.commands.messages import UNCONFIRMED_REASON
 from controller.fleet.facts import timestamp
 from federation.events.aspects import (
     COMMAND,
@@ -314,7 +314,7 @@ async def test_commands_of_a_domain_that_gets_a_controller_of_its_own_are_left_t
     other = await issue(served, "n1", ttl=lasting(0.05))
     await reached(served, other.name, EXPIRED)
     delivery = (await deliveries(served, command.name))[0]
-    assert (delivery.state, delivery.reason) == (PENDING, NOT_HEARD_OF)
+    assert (delivery.state, delivery.reason) == (PENDING, UNCONFIRMED_REASON)
 
 
 async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(served: Controller) -> None:

@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.connectivity.table import Change
-from controller.fleet.connectivity.timing import Timing
+from controller.fleet.connectivity.table import ModeChange
+from controller.fleet.connectivity.timing import LinkTiming
 from controller.nodelink import connectivity_history
 from controller.nodelink.connectivity_history import (
-    PASSING_S,
     STORM_NODES,
+    TRANSIENT_DELAY_S,
     TRANSITIONS_BURST,
     TRANSITIONS_PER_S,
     ChangeQueue,
@@ -21,20 +21,20 @@ from controller.nodelink.connectivity_history import (
 )
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
-from controller.nodelink.session_states import Session
+from controller.nodelink.session_states import NodeSession
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.agent.v1 import nodelink_pb2
 
 DAY_S = 86_400
 
-TIMING = Timing(0, 1.0, 250.0, 2.0)
+TIMING = LinkTiming(0, 1.0, 250.0, 2.0)
 
 
-def change(number: int, node: str = "n1") -> Change:
+def change(number: int, node: str = "n1") -> ModeChange:
     before, mode = Mode.LIVE, Mode.AUTONOMOUS
     if number % 2 == 0:
         before, mode = mode, before
-    return Change(node, before, mode, "test", f"change {number}", number, None, None, None, 0)
+    return ModeChange(node, before, mode, "test", f"change {number}", number, None, None, None, 0)
 
 
 def link(node: str, heard_s: float) -> Link:
@@ -43,7 +43,7 @@ def link(node: str, heard_s: float) -> Link:
         "zone",
         "s1",
         "run",
-        Session(b"t"),
+        NodeSession(b"t"),
         nodelink_pb2.Fence(),
         heard_s,
         lambda: True,
@@ -172,8 +172,8 @@ def test_in_a_storm_only_replays_that_last_are_recorded() -> None:
         queue.note(replace(change(0, f"n{number}"), mode=Mode.REPLAYING))
     queue.note(change(0, "n0"))
     assert [each.change.node for each in queue.take_due(0.0, 100)] == ["n0"]
-    assert queue.wait_s(0.0) == PASSING_S
-    assert len(queue.take_due(PASSING_S, 100)) == STORM_NODES
+    assert queue.wait_s(0.0) == TRANSIENT_DELAY_S
+    assert len(queue.take_due(TRANSIENT_DELAY_S, 100)) == STORM_NODES
 
 
 def told_intervals(held: Link) -> list[int]:

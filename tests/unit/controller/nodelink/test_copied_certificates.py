@@ -118,7 +118,7 @@ async def zone(
     tmp_path: Path, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Controller]:
     """The root's controller, where a node of the zone strays to; sightings count at once."""
-    monkeypatch.setattr(duplicate_agents, "APART_S", 0.0)
+    monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 0.0)
     async with Directory(tmp_path / "above", certificate_tree).served() as controller:
         await controller.declare("region-a")
         await controller.declare(ZONE, "region-a", controller=f"{ZONE}-control")
@@ -163,7 +163,7 @@ async def test_nothing_is_raised_while_the_nodes_controller_is_out_of_reach(
 async def test_sightings_count_when_they_lie_apart_and_the_link_stood_all_the_time(
     zone: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(duplicate_agents, "APART_S", 60.0)
+    monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 60.0)
     seen, facts = DuplicateAgents(), zone.replica.state
     assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 0.0)
     assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 59.0)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.nodelink.handshake import ConnectionRejected, Enrollment
+from controller.nodelink.handshake import ConnectionRejected, OpenEnrollment
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.aspects import GENESIS
@@ -33,7 +33,7 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
         )
     )
     state = FederationState("global-control", Ed25519Verifier(), root.public_key)
-    enrollment = Enrollment(True, TokenBucket(10, 10, 0.0), state)
+    enrollment = OpenEnrollment(True, TokenBucket(10, 10, 0.0), state)
     journal: Any = SimpleNamespace(
         identity=SimpleNamespace(domain=ROOT, controller="global-control"), state=state
     )

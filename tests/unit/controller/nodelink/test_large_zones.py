@@ -70,7 +70,7 @@ async def test_a_second_agent_makes_the_controller_ask_for_the_first(directory: 
 async def test_silent_callers_hold_up_no_return(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "PLACES", 1)
+    monkeypatch.setattr(admission, "MAX_SLOTS", 1)
     monkeypatch.setattr(admission, "MAX_HOLD_S", 1e6)
     async with Directory(tmp_path, max_replays=1).served() as served:
         for node in ("no-proof", "no-backlog", "n1"):

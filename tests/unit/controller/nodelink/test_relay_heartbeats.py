@@ -8,19 +8,19 @@ import random
 import pytest
 
 from controller.fleet.connectivity.table import MAX_BACKLOG, ConnectivityTable
-from controller.fleet.connectivity.timing import Timing
+from controller.fleet.connectivity.timing import LinkTiming
 from controller.nodelink.link import Link
 from controller.nodelink.relay.heartbeats import RelayHeartbeats
-from controller.nodelink.reports import ProtocolBroken
-from controller.nodelink.session_states import Session
+from controller.nodelink.reports import LinkProtocolError
+from controller.nodelink.session_states import NodeSession
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 
 NODES = 100
 
 
 def link_of(number: int) -> Link:
-    session = Session(b"t")
-    timing = Timing(0, 1.0, 250.0, 2.0)
+    session = NodeSession(b"t")
+    timing = LinkTiming(0, 1.0, 250.0, 2.0)
     return Link(
         f"n{number}", "zone", "s", "r", session, nodelink_pb2.Fence(), 0.0, lambda: True, timing
     )
@@ -131,14 +131,14 @@ def test_heartbeats_of_an_ended_link_mean_nothing(
 def test_what_no_relay_may_send_is_named(
     heartbeats: RelayHeartbeats, batch: dict[str, list[int]], complaint: str
 ) -> None:
-    with pytest.raises(ProtocolBroken, match=complaint):
+    with pytest.raises(LinkProtocolError, match=complaint):
         heartbeats.take(relay_pb2.HeartbeatBatch(**batch), 1.0)  # type: ignore[arg-type]
 
 
 def test_a_freed_index_is_unknown(heartbeats: RelayHeartbeats) -> None:
     heartbeats.ended(1)
     heartbeats.freed(1)
-    with pytest.raises(ProtocolBroken, match="under index 1"):
+    with pytest.raises(LinkProtocolError, match="under index 1"):
         heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[1]), 1.0)
 
 

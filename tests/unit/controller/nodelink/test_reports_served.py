@@ -10,12 +10,12 @@ from unittest.mock import patch
 import pytest
 
 import controller.nodelink.reports as under_test
-from controller.nodelink.report_events import highest_report
+from controller.nodelink.report_events import last_report_sequence
 from controller.nodelink.reports import (
-    MAX_CHUNKS_WANTED,
     MAX_REPORT_BYTES,
     MAX_REPORTS_IN_FLIGHT,
-    chunks_of,
+    MAX_REQUESTED_CHUNKS,
+    inventory_chunk_digests,
 )
 from controller.replica.blobs import StoreFull
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
@@ -56,7 +56,7 @@ async def test_reports_become_events_and_are_acknowledged_then(served: Controlle
     assert app_state(state).version == "1.0"
     assert state.runtime.HasField("last_heartbeat_time")
     assert served.body(ROOT, "nodes/n1", INVENTORY).hostname == "edge-7"
-    assert highest_report(served.replica.state, ROOT, "n1", "s1") == 2
+    assert last_report_sequence(served.replica.state, ROOT, "n1", "s1") == 2
 
 
 async def test_each_event_of_a_node_is_written_once(served: Controller) -> None:
@@ -166,7 +166,7 @@ async def test_bad_reports_end_the_link_and_change_nothing(served: Controller) -
         size_bytes=1,
         chunks=[
             observation_pb2.BlobChunk(digest=sha256_digest(str(i).encode()), size_bytes=1)
-            for i in range(MAX_CHUNKS_WANTED + 1)
+            for i in range(MAX_REQUESTED_CHUNKS + 1)
         ],
     )
     no_digest = observation_pb2.BlobRef(
@@ -184,7 +184,7 @@ async def test_bad_reports_end_the_link_and_change_nothing(served: Controller) -
         assert end.goodbye.reason == PROTOCOL_ERROR
         assert cause in end.goodbye.message
         await until(lambda: len(served.host.node_links.links) == 0)
-    assert highest_report(served.replica.state, ROOT, "n1", "s1") == 0
+    assert last_report_sequence(served.replica.state, ROOT, "n1", "s1") == 0
 
 
 async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_too(
@@ -228,7 +228,7 @@ async def test_an_inventory_waits_until_another_replica_has_its_chunks(
 async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(under_test, "ASK_AGAIN_S", 0.05)
+    monkeypatch.setattr(under_test, "CHUNK_RETRY_S", 0.05)
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     chunk = nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0])
@@ -325,5 +325,5 @@ async def test_more_reports_in_flight_than_allowed_end_the_link(served: Controll
 def test_a_value_without_chunks_is_one_chunk_and_an_empty_one_is_none() -> None:
     whole = observation_pb2.BlobRef(digest=sha256_digest(b"x"), size_bytes=1)
     empty = observation_pb2.BlobRef(digest=sha256_digest(b""))
-    named = chunks_of(observation_pb2.Inventory(blobs=[whole, empty, whole]))
+    named = inventory_chunk_digests(observation_pb2.Inventory(blobs=[whole, empty, whole]))
     assert named == [sha256_digest(b"x")]

@@ -8,18 +8,18 @@ from controller.nodelink.session_states import (
     ALLOWED_FRAMES,
     FINAL_STATES,
     TRANSITIONS,
-    UNLOCKED,
-    Session,
+    UNLOCKED_STATES,
+    NodeSession,
     SessionState,
-    Step,
+    SessionTrigger,
 )
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import reconnect_pb2
 
-S, T = SessionState, Step
+S, T = SessionState, SessionTrigger
 
 #: Where steps lead; what is not here changes nothing.
-EXPECTED: dict[SessionState, dict[Step, SessionState]] = {
+EXPECTED: dict[SessionState, dict[SessionTrigger, SessionState]] = {
     S.GREETED: {
         T.CAPACITY_FREE: S.CHALLENGED,
         T.RATE_LIMITED: S.DEFERRED,
@@ -51,8 +51,8 @@ EXPECTED: dict[SessionState, dict[Step, SessionState]] = {
 
 @pytest.mark.parametrize("state", SessionState)
 def test_every_state_by_every_step(state: SessionState) -> None:
-    for step in Step:
-        session = Session(b"token")
+    for step in SessionTrigger:
+        session = NodeSession(b"token")
         session.state = state
         led_to = EXPECTED[state].get(step)
         assert session.move(step) is (led_to is not None), step
@@ -71,15 +71,15 @@ def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog()
         if transition.to is S.LIVE and before is not S.LIVE
     }
     assert ways == {(S.CHALLENGED, T.PROVED_IN_SYNC), (S.RECONCILING, T.IN_EFFECT)}
-    assert frozenset({S.LIVE, S.QUARANTINED}) == UNLOCKED
+    assert frozenset({S.LIVE, S.QUARANTINED}) == UNLOCKED_STATES
 
 
 @pytest.mark.parametrize("state", SessionState)
 def test_reports_and_results_are_out_of_place_behind_the_lock(state: SessionState) -> None:
-    session = Session(b"token")
+    session = NodeSession(b"token")
     session.state = state
     assert session.takes("report") is (state is S.LIVE)
-    assert session.takes("result") is (state in UNLOCKED)
+    assert session.takes("result") is (state in UNLOCKED_STATES)
     assert session.takes("replay_chunk") is (state in (S.REPLAYING, S.QUARANTINED))
 
 

@@ -16,7 +16,7 @@ import pytest
 from google.protobuf.struct_pb2 import Struct
 
 from controller.config.sections import AgentsSection, ConnectivitySection
-from controller.nodelink.reports import chunks_of
+from controller.nodelink.reports import inventory_chunk_digests
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LINK_STATE
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.fleetsim.host import SyntheticHost
@@ -184,12 +184,12 @@ async def test_frames_larger_than_what_passes_between_two_cuts_arrive(
         await site.until(lambda: site.inventory("n1"), cut_every_s)
         inventory = site.inventory("n1")
         blobs = site.served.host.node_links.link_manager.blobs
-        assert await blobs.missing(chunks_of(inventory)) == []
+        assert await blobs.missing(inventory_chunk_digests(inventory)) == []
         assert AUTONOMOUS not in site.modes["n1"]
         await site.configure("n1", 60_000, cut_every_s)
         await site.until(lambda: site.reported_text("n1") == noise(60_000, 60_000), cut_every_s)
         new_bytes = sum(each.ByteSize() for each in reports) + 2 * 60_000
-        for digest in chunks_of(inventory):
+        for digest in inventory_chunk_digests(inventory):
             new_bytes += len(zlib.compress(await blobs.get(digest) or b""))
         assert site.line.calls > 1
         assert new_bytes >= 0.7 * site.line.sent_bytes

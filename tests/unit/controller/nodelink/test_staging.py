@@ -10,10 +10,10 @@ from controller.nodelink.staging import (
     MAX_CHUNK_BYTES,
     MAX_REPORTS,
     MAX_SUSPENDED_BYTES,
-    SUSPENDED_FOR_S,
-    Staging,
+    SUSPENDED_TTL_S,
+    BacklogViolation,
+    StagedBacklog,
     SuspendedReplays,
-    Violation,
 )
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
@@ -53,8 +53,8 @@ def is_signed(message: bytes, signature: bytes) -> bool:
     return Ed25519Verifier().verify(KEY.public_key, message, signature)
 
 
-def staged(*chunks: nodelink_pb2.ReplayChunk, first: int = 1) -> Staging:
-    staging = Staging("n1", "s1", first)
+def staged(*chunks: nodelink_pb2.ReplayChunk, first: int = 1) -> StagedBacklog:
+    staging = StagedBacklog("n1", "s1", first)
     for chunk in chunks:
         staging.take(chunk)
     return staging
@@ -64,7 +64,7 @@ def refused(*chunks: nodelink_pb2.ReplayChunk) -> str:
     """The reason for which the last of some chunks is refused; what came before it stays as it was."""
     staging = staged(*chunks[:-1])
     before = (list(staging.reports), staging.head, staging.next_chunk)
-    with pytest.raises(Violation) as violation:
+    with pytest.raises(BacklogViolation) as violation:
         staging.take(chunks[-1])
     assert (staging.reports, staging.head, staging.next_chunk) == before
     assert violation.value.evidence
@@ -180,7 +180,7 @@ def test_a_truncated_backlog_cannot_be_ended() -> None:
     stolen = nodelink_pb2.ReplayChunk(number=3, signature=sender.chunks[-1].signature)
     stolen.chain_hash = staging.head
     assert staging.take(stolen)
-    with pytest.raises(Violation) as violation:
+    with pytest.raises(BacklogViolation) as violation:
         staging.check_end(stolen, TOKEN, is_signed)
     assert violation.value.reason == "SIGNATURE_INVALID"
 
@@ -197,7 +197,7 @@ def test_an_end_signed_by_another_key_or_over_something_else_is_refused(what: st
         token = b"another session"
     else:
         end.remaining_reports = 1
-    with pytest.raises(Violation) as violation:
+    with pytest.raises(BacklogViolation) as violation:
         staging.check_end(end, token, is_signed)
     assert violation.value.reason == "SIGNATURE_INVALID"
 
@@ -225,9 +225,9 @@ def test_a_cut_replay_is_resumed_by_its_own_node_source_and_beginning_only() -> 
 def test_what_was_cut_long_ago_or_is_too_much_is_forgotten() -> None:
     parked = SuspendedReplays()
     parked.suspend(staged(*Sender().chunks[:2]), 0.0)
-    assert parked.resume("n1", "s1", 1, SUSPENDED_FOR_S + 1).last == 0
+    assert parked.resume("n1", "s1", 1, SUSPENDED_TTL_S + 1).last == 0
     for number in range(3):
-        held = Staging(f"n{number}", "s1", 1)
+        held = StagedBacklog(f"n{number}", "s1", 1)
         held.reports.append(b"x")
         held.size = MAX_SUSPENDED_BYTES // 2
         parked.suspend(held, 0.0)

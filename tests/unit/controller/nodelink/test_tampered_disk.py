@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.nodelink.staging import Staging, Violation
+from controller.nodelink.staging import BacklogViolation, StagedBacklog
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.link.replay import CHUNK_BYTES, Replay
 from souverix.node.storage.backlog import Backlog
@@ -30,14 +30,14 @@ def recorded(directory: Path) -> None:
     state.close()
 
 
-def replayed(directory: Path) -> Staging:
-    """What a controller makes of the replay of that agent. Raises `Violation`."""
+def replayed(directory: Path) -> StagedBacklog:
+    """What a controller makes of the replay of that agent. Raises `BacklogViolation`."""
     state = StateDir.open(directory)
     try:
         identity = Identity(state.database, NODE)
         turn = nodelink_pb2.ReplayTurn(first_sequence=2, max_reports=100)
         replay = Replay(Backlog(state.database, identity), identity, b"token", turn)
-        staging = Staging(NODE, identity.source, 2)
+        staging = StagedBacklog(NODE, identity.source, 2)
         staging.take(replay.next_chunk(CHUNK_BYTES))
     finally:
         state.close()
@@ -50,6 +50,6 @@ def test_an_untouched_backlog_is_taken_and_a_tampered_one_is_found_out(tmp_path:
     gone = REPORTS - 1
     with contextlib.closing(sqlite3.connect(tmp_path / "agent.db")) as database, database:
         database.execute("DELETE FROM report WHERE sequence = ?", (gone,))
-    with pytest.raises(Violation, match=f"where {gone} is expected") as refused:
+    with pytest.raises(BacklogViolation, match=f"where {gone} is expected") as refused:
         replayed(tmp_path)
     assert refused.value.reason == "SEQUENCE_BROKEN"

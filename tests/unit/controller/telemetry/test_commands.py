@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.delivery import DeliveryTarget
 from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2
@@ -15,7 +15,7 @@ from souverix.v1 import command_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
-TARGET = Target("global", "c1", "n1")
+TARGET = DeliveryTarget("global", "c1", "n1")
 
 
 def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) -> None:

@@ -14,19 +14,25 @@ from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
     Deliverer,
     Effect,
-    Record,
+    RecordDelivery,
     SendCancel,
     SendCommand,
 )
-from controller.fleet.commands.delivery import Answer, Delivery, DeliveryState, Semantics, Target
+from controller.fleet.commands.delivery import (
+    CommandAnswer,
+    Delivery,
+    DeliveryState,
+    DeliveryTarget,
+    Semantics,
+)
 from controller.fleet.commands.inputs import (
     Answered,
     CancelSeen,
     CommandSeen,
-    Input,
+    DelivererInput,
     LinkClosed,
     LinkOpened,
-    Recorded,
+    RecordedDelivery,
 )
 from controller.fleet.commands.messages import CommandForNodes
 from souverix.v1 import command_pb2
@@ -40,7 +46,7 @@ TOKEN = 11
 class Ticking(Deliverer):
     """Gives nodes their turns after each input, as the dispatcher does."""
 
-    def step(self, event: Input, now_ms: int) -> list[Effect]:
+    def step(self, event: DelivererInput, now_ms: int) -> list[Effect]:
         return super().step(event, now_ms) + self.tick(now_ms)
 
 
@@ -61,7 +67,9 @@ def command(
     return CommandForNodes("zone", command_id, action, semantics, nodes, EXPIRE_MS, NOW_MS - 10)
 
 
-def seen(given: CommandForNodes, *, cancel: bool = False, **recorded: Recorded) -> CommandSeen:
+def seen(
+    given: CommandForNodes, *, cancel: bool = False, **recorded: RecordedDelivery
+) -> CommandSeen:
     return CommandSeen(given, recorded, cancel)
 
 
@@ -69,7 +77,7 @@ def states(effects: list[Effect]) -> list[tuple[str, DeliveryState, str]]:
     return [
         (e.delivery.target.node, e.delivery.state, e.delivery.reason)
         for e in effects
-        if isinstance(e, Record)
+        if isinstance(e, RecordDelivery)
     ]
 
 
@@ -81,22 +89,30 @@ def sent(effects: list[Effect]) -> list[tuple[str, str, int]]:
     ]
 
 
-def dispatched(*, mine: bool, semantics: Semantics) -> Recorded:
+def dispatched(*, mine: bool, semantics: Semantics) -> RecordedDelivery:
     delivery = Delivery(
-        Target("zone", "c1", "n1"), S.DISPATCHED, "", 1, NOW_MS - 5, NOW_MS - 5, None, False, TOKEN
+        DeliveryTarget("zone", "c1", "n1"),
+        S.DISPATCHED,
+        "",
+        1,
+        NOW_MS - 5,
+        NOW_MS - 5,
+        None,
+        False,
+        TOKEN,
     )
-    return Recorded(delivery, mine, True)
+    return RecordedDelivery(delivery, mine, True)
 
 
 def answered(state: DeliveryState, recorded: Delivery | None = None) -> Answered:
-    return Answered(Target("zone", "c1", "n1"), Answer(state), recorded)
+    return Answered(DeliveryTarget("zone", "c1", "n1"), CommandAnswer(state), recorded)
 
 
 def test_a_command_for_a_linked_node_is_recorded_and_then_sent() -> None:
     core = deliverer()
     assert core.step(opened("n1", "zone"), NOW_MS) == []
     effects = core.step(seen(command()), NOW_MS)
-    assert [type(e) for e in effects] == [Record, SendCommand]
+    assert [type(e) for e in effects] == [RecordDelivery, SendCommand]
     assert states(effects) == [("n1", S.DISPATCHED, "")]
     assert sent(effects) == [("n1", "c1", 1)]
 
@@ -195,7 +211,7 @@ def test_an_at_least_once_dispatch_of_an_earlier_leader_is_sent_again() -> None:
     core.step(opened("n1", "zone"), NOW_MS)
     effects = core.tick(NOW_MS + RESEND_AFTER_RELINK_MS)
     assert sent(effects) == [("n1", "c1", 2)]
-    assert [e.delivery.fencing_token for e in effects if isinstance(e, Record)] == [TOKEN]
+    assert [e.delivery.fencing_token for e in effects if isinstance(e, RecordDelivery)] == [TOKEN]
 
 
 def test_after_a_rewind_an_older_at_most_once_command_is_indeterminate_and_never_sent() -> None:
@@ -209,7 +225,9 @@ def test_after_a_rewind_an_older_at_most_once_command_is_indeterminate_and_never
 def test_after_a_rewind_what_this_incarnation_recorded_as_waiting_is_sent() -> None:
     core = deliverer(rewound_ms=NOW_MS)
     core.step(opened("n1", "zone"), NOW_MS)
-    waiting = Recorded(Delivery(Target("zone", "c1", "n1"), update_ms=NOW_MS), False, True)
+    waiting = RecordedDelivery(
+        Delivery(DeliveryTarget("zone", "c1", "n1"), update_ms=NOW_MS), False, True
+    )
     assert len(sent(core.step(seen(command(Semantics.AT_MOST_ONCE), n1=waiting), NOW_MS))) == 1
 
 
@@ -243,7 +261,7 @@ def test_a_cancel_takes_effect_before_dispatch_and_is_a_wish_after_it() -> None:
     core.step(seen(command(nodes=("n1", "n2"))), NOW_MS)
     effects = core.step(CancelSeen("zone", "c1"), NOW_MS)
     assert states(effects) == [("n2", S.CANCELLED, "CANCELLED_BEFORE_DISPATCH")]
-    assert SendCancel(Target("zone", "c1", "n1")) in effects
+    assert SendCancel(DeliveryTarget("zone", "c1", "n1")) in effects
     assert sent(core.tick(EXPIRE_MS - 1)) == []
     assert states(core.step(answered(S.SUCCEEDED), NOW_MS)) == [("n1", S.SUCCEEDED, "")]
 
@@ -254,7 +272,9 @@ def test_a_cancel_is_asked_again_over_a_new_link_and_the_command_is_not_sent_aga
     core.step(seen(command()), NOW_MS)
     core.step(LinkClosed("n1"), NOW_MS)
     assert core.step(CancelSeen("zone", "c1"), NOW_MS) == []
-    assert core.step(opened("n1", "zone"), NOW_MS) == [SendCancel(Target("zone", "c1", "n1"))]
+    assert core.step(opened("n1", "zone"), NOW_MS) == [
+        SendCancel(DeliveryTarget("zone", "c1", "n1"))
+    ]
     assert core.tick(EXPIRE_MS - 1) == []
 
 
@@ -271,15 +291,15 @@ def test_an_answer_is_acknowledged_after_its_record() -> None:
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command()), NOW_MS)
     effects = core.step(answered(S.FAILED), NOW_MS)
-    assert [type(e) for e in effects] == [Record, AcknowledgeAnswer]
+    assert [type(e) for e in effects] == [RecordDelivery, AcknowledgeAnswer]
 
 
 def test_a_late_answer_is_recorded_once_and_acknowledged_always() -> None:
     core = deliverer()
-    expired = Delivery(Target("zone", "c1", "n1"), S.EXPIRED, "NO_ANSWER", 1, 1, 2)
+    expired = Delivery(DeliveryTarget("zone", "c1", "n1"), S.EXPIRED, "NO_ANSWER", 1, 1, 2)
     effects = core.step(answered(S.SUCCEEDED, expired), NOW_MS)
     assert states(effects) == [("n1", S.EXPIRED, "NO_ANSWER_THEN_SUCCEEDED")]
-    assert isinstance(effects[0], Record)
+    assert isinstance(effects[0], RecordDelivery)
     again = core.step(answered(S.SUCCEEDED, effects[0].delivery), NOW_MS)
     assert [type(e) for e in again] == [AcknowledgeAnswer]
 
@@ -337,7 +357,7 @@ def test_a_command_seen_again_is_not_sent_again() -> None:
 def test_a_finished_delivery_is_not_opened_again() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
-    done = Recorded(Delivery(Target("zone", "c1", "n1"), S.SUCCEEDED), False, True)
+    done = RecordedDelivery(Delivery(DeliveryTarget("zone", "c1", "n1"), S.SUCCEEDED), False, True)
     assert core.step(seen(command(), n1=done), NOW_MS) == []
     assert core.open_count() == 0
 
@@ -359,7 +379,8 @@ def test_timers_of_finished_deliveries_do_not_pile_up(monkeypatch: pytest.Monkey
     for i in range(2_500):
         core.step(seen(command(command_id=f"c{i}")), NOW_MS + 10 * i)
         core.step(
-            Answered(Target("zone", f"c{i}", "n1"), Answer(S.SUCCEEDED), None), NOW_MS + 10 * i
+            Answered(DeliveryTarget("zone", f"c{i}", "n1"), CommandAnswer(S.SUCCEEDED), None),
+            NOW_MS + 10 * i,
         )
     assert core.open_count() == 0
     due_ms = core.next_due_ms()

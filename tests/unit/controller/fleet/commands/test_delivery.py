@@ -8,26 +8,26 @@ import pytest
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.commands.delivery import (
-    ANSWERS,
-    TERMINAL,
+    ANSWER_TRIGGERS,
+    TERMINAL_STATES,
     TRANSITIONS,
-    Answer,
+    CommandAnswer,
     Delivery,
     DeliveryState,
-    Target,
-    Trigger,
+    DeliveryTarget,
+    DeliveryTrigger,
     advance,
 )
 from controller.fleet.commands.messages import delivery_from_message, delivery_to_message
 from souverix.v1 import command_pb2
 
-TARGET = Target("edge-zone-a1", "c1", "n1")
+TARGET = DeliveryTarget("edge-zone-a1", "c1", "n1")
 NOW_MS = 1_700_000_000_000
-S, T = DeliveryState, Trigger
+S, T = DeliveryState, DeliveryTrigger
 WAITING = (S.PENDING, S.DISPATCHED)
 
 #: What the contract says follows what, written down anew: None where nothing may change.
-EXPECTED: dict[tuple[DeliveryState, Trigger], DeliveryState | None] = {
+EXPECTED: dict[tuple[DeliveryState, DeliveryTrigger], DeliveryState | None] = {
     (S.PENDING, T.DISPATCH): S.DISPATCHED,
     (S.PENDING, T.EXPIRY): S.EXPIRED,
     (S.PENDING, T.EXPIRY_FORBIDDEN): S.EXPIRED,
@@ -38,13 +38,15 @@ EXPECTED: dict[tuple[DeliveryState, Trigger], DeliveryState | None] = {
     (S.DISPATCHED, T.RESEND): S.DISPATCHED,
     (S.DISPATCHED, T.EXPIRY): S.EXPIRED,
     (S.DISPATCHED, T.DISPATCH_UNCONFIRMED): S.INDETERMINATE,
-    **{(w, t): s for w in (*WAITING, S.INDETERMINATE) for s, t in ANSWERS.items()},
-    **{(e, t): e for e in TERMINAL - {S.INDETERMINATE} for t in ANSWERS.values()},
+    **{(w, t): s for w in (*WAITING, S.INDETERMINATE) for s, t in ANSWER_TRIGGERS.items()},
+    **{(e, t): e for e in TERMINAL_STATES - {S.INDETERMINATE} for t in ANSWER_TRIGGERS.values()},
 }
 
 
-def answer_for(trigger: Trigger) -> Answer | None:
-    return next((Answer(state) for state, known in ANSWERS.items() if known is trigger), None)
+def answer_for(trigger: DeliveryTrigger) -> CommandAnswer | None:
+    return next(
+        (CommandAnswer(state) for state, known in ANSWER_TRIGGERS.items() if known is trigger), None
+    )
 
 
 def test_every_trigger_in_every_state_does_what_the_contract_says() -> None:
@@ -66,7 +68,7 @@ def test_a_known_outcome_never_changes() -> None:
     assert all(
         transition.to is state
         for (state, _), transition in TRANSITIONS.items()
-        if state in TERMINAL - {S.INDETERMINATE}
+        if state in TERMINAL_STATES - {S.INDETERMINATE}
     )
 
 
@@ -84,7 +86,7 @@ def test_a_late_answer_is_kept_and_the_state_stands() -> None:
     output.update({"pong": True})
     expired = advance(Delivery(TARGET, S.DISPATCHED), T.EXPIRY, NOW_MS)
     assert expired is not None
-    late = advance(expired, T.NODE_SUCCEEDED, NOW_MS + 9, answer=Answer(S.SUCCEEDED, output))
+    late = advance(expired, T.NODE_SUCCEEDED, NOW_MS + 9, answer=CommandAnswer(S.SUCCEEDED, output))
     assert late is not None
     assert (late.state, late.late, late.update_ms) == (S.EXPIRED, True, NOW_MS)
     assert late.reason == "NO_ANSWER_THEN_SUCCEEDED"
@@ -94,17 +96,17 @@ def test_a_late_answer_is_kept_and_the_state_stands() -> None:
 
 def test_the_first_answer_is_the_record() -> None:
     done = advance(
-        Delivery(TARGET, S.DISPATCHED), T.NODE_SUCCEEDED, NOW_MS, answer=Answer(S.SUCCEEDED)
+        Delivery(TARGET, S.DISPATCHED), T.NODE_SUCCEEDED, NOW_MS, answer=CommandAnswer(S.SUCCEEDED)
     )
     assert done is not None
-    assert advance(done, T.NODE_FAILED, NOW_MS, answer=Answer(S.FAILED)) is None
+    assert advance(done, T.NODE_FAILED, NOW_MS, answer=CommandAnswer(S.FAILED)) is None
 
 
 @pytest.mark.parametrize("state", list(S))
 def test_a_delivery_survives_its_message(state: DeliveryState) -> None:
     output = Struct()
     output.update({"uptime": 4.0})
-    answered = state in TERMINAL and state is not S.INDETERMINATE
+    answered = state in TERMINAL_STATES and state is not S.INDETERMINATE
     delivery = Delivery(
         TARGET,
         state,
@@ -112,7 +114,7 @@ def test_a_delivery_survives_its_message(state: DeliveryState) -> None:
         3,
         NOW_MS,
         NOW_MS + 1,
-        Answer(state, output, "text") if answered else None,
+        CommandAnswer(state, output, "text") if answered else None,
         False,
         42,
     )
@@ -121,7 +123,15 @@ def test_a_delivery_survives_its_message(state: DeliveryState) -> None:
 
 def test_a_late_answer_survives_its_message() -> None:
     delivery = Delivery(
-        TARGET, S.EXPIRED, "NO_ANSWER_THEN_FAILED", 1, 1, 2, Answer(S.EXPIRED, None, "x"), True, 1
+        TARGET,
+        S.EXPIRED,
+        "NO_ANSWER_THEN_FAILED",
+        1,
+        1,
+        2,
+        CommandAnswer(S.EXPIRED, None, "x"),
+        True,
+        1,
     )
     assert delivery_from_message(TARGET.domain, delivery_to_message(delivery)) == delivery
 

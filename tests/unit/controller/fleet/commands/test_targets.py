@@ -5,12 +5,16 @@ from __future__ import annotations
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.commands.issuing import MAX_COMMAND_BYTES, command_id_of, facts_of
+from controller.fleet.commands.issuing import (
+    MAX_COMMAND_BYTES,
+    build_command_facts,
+    derive_command_id,
+)
 from controller.fleet.commands.targets import (
     MAX_TARGETS,
     delivered_domains,
     delivering_controller,
-    resolve,
+    resolve_targets,
 )
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
@@ -73,13 +77,13 @@ def test_the_nearest_controller_on_the_way_up_delivers(root: MemoryController) -
 
 
 def test_a_list_of_nodes_is_sorted_into_their_domains_each_once(root: MemoryController) -> None:
-    placed = resolve(root.state, ROOT, nodes("n3", "n1", "n0", "n1"))
+    placed = resolve_targets(root.state, ROOT, nodes("n3", "n1", "n0", "n1"))
     assert placed == {"cluster-1": ("n3",), "edge-a1": ("n1",), ROOT: ("n0",)}
 
 
 def test_a_domain_means_its_living_nodes_and_its_subtree_if_asked(root: MemoryController) -> None:
-    assert resolve(root.state, ROOT, within("edge-a1")) == {"edge-a1": ("n1", "n2")}
-    assert resolve(root.state, ROOT, within("edge-a1", subtree=True)) == {
+    assert resolve_targets(root.state, ROOT, within("edge-a1")) == {"edge-a1": ("n1", "n2")}
+    assert resolve_targets(root.state, ROOT, within("edge-a1", subtree=True)) == {
         "edge-a1": ("n1", "n2"),
         "cluster-1": ("n3",),
     }
@@ -87,40 +91,40 @@ def test_a_domain_means_its_living_nodes_and_its_subtree_if_asked(root: MemoryCo
 
 def test_unknown_and_deleted_nodes_are_all_named(root: MemoryController) -> None:
     with pytest.raises(NotFound, match="gone, n8, n9"):
-        resolve(root.state, ROOT, nodes("n1", "n9", "gone", "n8"))
+        resolve_targets(root.state, ROOT, nodes("n1", "n9", "gone", "n8"))
 
 
 def test_nodes_beyond_the_subtree_are_named_with_where_they_live(root: MemoryController) -> None:
     with pytest.raises(DomainOutOfScope, match=r"n0 \(domain global, controller global-control\)"):
-        resolve(root.state, "edge-a1", nodes("n1", "n0"))
+        resolve_targets(root.state, "edge-a1", nodes("n1", "n0"))
     with pytest.raises(DomainOutOfScope, match="issue the command at global-control"):
-        resolve(root.state, "edge-a1", within(ROOT))
+        resolve_targets(root.state, "edge-a1", within(ROOT))
 
 
 def test_targets_that_say_nothing_or_two_things_are_refused(root: MemoryController) -> None:
     for targets in (nodes(), command_pb2.Targets(nodes=["n1"], domain="edge-a1")):
         with pytest.raises(InvalidWrite, match="exactly one"):
-            resolve(root.state, ROOT, targets)
+            resolve_targets(root.state, ROOT, targets)
     with pytest.raises(NotFound, match="nowhere"):
-        resolve(root.state, ROOT, within("nowhere"))
+        resolve_targets(root.state, ROOT, within("nowhere"))
 
 
 def test_a_command_has_at_most_so_many_targets(root: MemoryController) -> None:
     root.declare("big", ROOT)
     create(root, "big", *(f"b{i}" for i in range(MAX_TARGETS + 1)))
     with pytest.raises(InvalidWrite, match="at most 10000"):
-        resolve(root.state, ROOT, within("big"))
+        resolve_targets(root.state, ROOT, within("big"))
 
 
 def test_the_id_is_the_same_for_the_same_request_of_the_same_principal_only() -> None:
-    ids = {command_id_of(*p) for p in (("user:a", "r"), ("user:b", "r"), ("user:a", "s"))}
+    ids = {derive_command_id(*p) for p in (("user:a", "r"), ("user:b", "r"), ("user:a", "s"))}
     assert len(ids) == 3
-    assert command_id_of("user:a", "r") in ids
-    assert command_id_of("user:ar", "") != command_id_of("user:a", "r")
+    assert derive_command_id("user:a", "r") in ids
+    assert derive_command_id("user:ar", "") != derive_command_id("user:a", "r")
 
 
 def test_every_domain_gets_its_own_targets_and_the_count_of_all() -> None:
-    facts = facts_of(asking(), "c1", {"a": ("n1", "n2"), "b": ("n3",)}, "me", START_MS)
+    facts = build_command_facts(asking(), "c1", {"a": ("n1", "n2"), "b": ("n3",)}, "me", START_MS)
     assert [list(f.nodes) for f in facts.values()] == [["n1", "n2"], ["n3"]]
     assert {f.target_count for f in facts.values()} == {3}
     assert facts["a"].semantics == command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
@@ -137,7 +141,7 @@ def test_a_command_that_would_not_fit_into_a_commit_is_refused() -> None:
     )
     many = {f"d{i}": ("n1",) for i in range(MAX_COMMAND_BYTES // 60_000 + 1)}
     with pytest.raises(InvalidWrite, match="in parts"):
-        facts_of(asking(action=action), "c1", many, "me", START_MS)
+        build_command_facts(asking(action=action), "c1", many, "me", START_MS)
     long_ids = tuple(f"n{i:062d}" for i in range(5_000))
     with pytest.raises(InvalidWrite, match="in parts"):
-        facts_of(asking(), "c1", {"a": long_ids}, "me", START_MS)
+        build_command_facts(asking(), "c1", {"a": long_ids}, "me", START_MS)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.commands.delivery import Delivery, DeliveryState, Target
-from controller.fleet.commands.issuing import facts_of
-from controller.fleet.commands.messages import delivery_key, delivery_to_message, view_of
+from controller.fleet.commands.delivery import Delivery, DeliveryState, DeliveryTarget
+from controller.fleet.commands.issuing import build_command_facts
+from controller.fleet.commands.messages import build_command_view, delivery_key, delivery_to_message
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
@@ -30,7 +30,7 @@ def issue(controller: MemoryController, **placed: tuple[str, ...]) -> None:
     """Writes a ping as command c1, its targets given by domain ("_" stands for "-")."""
     request = command_pb2.IssueCommandRequest(action=command_pb2.Action(ping=command_pb2.Ping()))
     targets = {domain.replace("_", "-"): nodes for domain, nodes in placed.items()}
-    for domain, fact in facts_of(request, "c1", targets, "me", START_MS).items():
+    for domain, fact in build_command_facts(request, "c1", targets, "me", START_MS).items():
         controller.submit(
             lambda p, d=domain, f=fact: p.write(d, "commands/c1", COMMAND, f, principal="user:a")  # type: ignore[misc]
         )
@@ -44,7 +44,7 @@ def cancel(controller: MemoryController, domain: str, reason: str, principal: st
 
 
 def seen(controller: MemoryController) -> command_pb2.Command:
-    view = view_of(controller.state, "c1")
+    view = build_command_view(controller.state, "c1")
     assert view is not None
     return view
 
@@ -55,7 +55,7 @@ def told_of_cancel(view: command_pb2.Command) -> tuple[bool, str, str, int]:
 
 
 def test_a_command_nobody_knows_has_no_view(root: MemoryController) -> None:
-    assert view_of(root.state, "unknown") is None
+    assert build_command_view(root.state, "unknown") is None
 
 
 def test_a_cancel_is_shown_with_its_reason_who_asked_and_when(root: MemoryController) -> None:
@@ -87,7 +87,7 @@ def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:
     etags = {seen(root).etag}
     cancel(root, ROOT, "", "user:a")
     etags.add(seen(root).etag)
-    sent = delivery_to_message(Delivery(Target(ROOT, "c1", "n0"), DeliveryState.DISPATCHED))
+    sent = delivery_to_message(Delivery(DeliveryTarget(ROOT, "c1", "n0"), DeliveryState.DISPATCHED))
     root.submit(lambda p: p.write(ROOT, "commands/c1/n0", DELIVERY, sent, principal="c"))
     etags.add(seen(root).etag)
     assert len(etags) == 3
@@ -99,6 +99,6 @@ def test_a_delivery_in_a_state_that_this_release_does_not_know_counts_as_pending
 ) -> None:
     issue(root, **{ROOT: ("n0",)})
     delivery = command_pb2.Delivery(command_id="c1", node="n0", state=state)  # type: ignore[arg-type]
-    key = delivery_key(Target(ROOT, "c1", "n0"))
+    key = delivery_key(DeliveryTarget(ROOT, "c1", "n0"))
     root.submit(lambda p: p.write(*key, delivery, principal="controller:a"))
     assert (seen(root).deliveries.pending, seen(root).done) == (1, False)

@@ -11,21 +11,27 @@ from hypothesis import strategies as st
 from controller.fleet.commands import deliverer, window
 from controller.fleet.commands.deliverer import (
     Deliverer,
-    Record,
+    RecordDelivery,
     SendCommand,
 )
-from controller.fleet.commands.delivery import Answer, Delivery, DeliveryState, Semantics, Target
+from controller.fleet.commands.delivery import (
+    CommandAnswer,
+    Delivery,
+    DeliveryState,
+    DeliveryTarget,
+    Semantics,
+)
 from controller.fleet.commands.inputs import (
     Answered,
     CancelSeen,
     CommandSeen,
-    Input,
+    DelivererInput,
     LinkClosed,
     LinkOpened,
-    Recorded,
+    RecordedDelivery,
 )
 from controller.fleet.commands.messages import CommandForNodes
-from controller.fleet.commands.window import MAX_HOLD_MS, PLACES
+from controller.fleet.commands.window import MAX_HOLD_MS, MAX_SLOTS
 from souverix.v1 import command_pb2
 from tests.examples import examples
 
@@ -49,10 +55,10 @@ class Zone:
             self.link(node)
 
     @property
-    def log(self) -> dict[Target, Delivery]:
+    def log(self) -> dict[DeliveryTarget, Delivery]:
         return {each.target: each for each in self.records}
 
-    def step(self, event: Input) -> None:
+    def step(self, event: DelivererInput) -> None:
         self._apply(self.core.step(event, self.now_ms))
 
     def run(self, duration_ms: int = 0) -> None:
@@ -64,7 +70,7 @@ class Zone:
         self.now_ms = end_ms
 
     def _apply(self, effects: list[deliverer.Effect]) -> None:
-        self.records += (each.delivery for each in effects if isinstance(each, Record))
+        self.records += (each.delivery for each in effects if isinstance(each, RecordDelivery))
         self.sends += (each for each in effects if isinstance(each, SendCommand))
         self.core.committed()
 
@@ -80,42 +86,44 @@ class Zone:
         self.step(self.commands[name])
         return name
 
-    def answer(self, target: Target, recorded: Delivery | None = None) -> None:
-        self.step(Answered(target, Answer(DeliveryState.SUCCEEDED), recorded))
+    def answer(self, target: DeliveryTarget, recorded: Delivery | None = None) -> None:
+        self.step(Answered(target, CommandAnswer(DeliveryState.SUCCEEDED), recorded))
 
     def fail_over(self) -> None:
         self.core, self.links, log = Deliverer(2, None, lambda: 0.0), {}, self.log
         for name, seen in self.commands.items():
             known = {
-                t.node: Recorded(d, False, True) for t, d in log.items() if t.command_id == name
+                t.node: RecordedDelivery(d, False, True)
+                for t, d in log.items()
+                if t.command_id == name
             }
             self.step(CommandSeen(seen.command, known, seen.cancel_requested))
 
 
 def test_five_large_commands_finish_with_one_send_and_two_records_for_each_node() -> None:
-    zone, answered = Zone(PLACES), 0
+    zone, answered = Zone(MAX_SLOTS), 0
     for _ in range(5):
         zone.issue(zone.nodes)
     while zone.core.open_count():
         zone.run()
-        assert 0 < len(zone.sends) - answered < PLACES
+        assert 0 < len(zone.sends) - answered < MAX_SLOTS
         for send in zone.sends[answered:]:
             zone.answer(send.target)
         answered = len(zone.sends)
-    assert (len(zone.sends), len(zone.records)) == (5 * PLACES, 10 * PLACES)
+    assert (len(zone.sends), len(zone.records)) == (5 * MAX_SLOTS, 10 * MAX_SLOTS)
 
 
 def test_silent_nodes_hold_their_places_only_for_a_short_time() -> None:
-    zone = Zone(PLACES)
+    zone = Zone(MAX_SLOTS)
     zone.issue(zone.nodes)
     zone.run(MAX_HOLD_MS - 1)
-    assert len(zone.sends) == PLACES // 2
+    assert len(zone.sends) == MAX_SLOTS // 2
     zone.run(1)
-    assert len(zone.sends) == PLACES
+    assert len(zone.sends) == MAX_SLOTS
 
 
 def test_a_small_command_overtakes_a_large_one_but_not_at_its_own_node() -> None:
-    zone = Zone(PLACES)
+    zone = Zone(MAX_SLOTS)
     large = zone.issue(zone.nodes)
     zone.run()
     zone.sends.clear()
@@ -125,13 +133,16 @@ def test_a_small_command_overtakes_a_large_one_but_not_at_its_own_node() -> None
 
 
 def test_a_cancel_stops_what_waits_for_its_turn() -> None:
-    zone = Zone(PLACES)
+    zone = Zone(MAX_SLOTS)
     name = zone.issue(zone.nodes)
     zone.run()
     zone.step(CancelSeen("zone", name))
     zone.run(MAX_HOLD_MS)
     states = Counter(each.state for each in zone.log.values())
-    assert states == {DeliveryState.DISPATCHED: PLACES // 2, DeliveryState.CANCELLED: PLACES // 2}
+    assert states == {
+        DeliveryState.DISPATCHED: MAX_SLOTS // 2,
+        DeliveryState.CANCELLED: MAX_SLOTS // 2,
+    }
 
 
 _NODES = st.sampled_from([f"n{number}" for number in range(6)])
@@ -187,7 +198,7 @@ def happen(zone: Zone, kind: str, nodes: tuple[str, ...]) -> None:
 
 
 @examples(percent=60)
-@given(_HAPPENINGS, st.sampled_from([1, 2, 5, PLACES]))
+@given(_HAPPENINGS, st.sampled_from([1, 2, 5, MAX_SLOTS]))
 @example([("once", ("n0",), 0), ("fail over", ("n0",), None)], 1)
 def test_the_promises_of_delivery_hold_with_any_window(
     happenings: list[Happening], places: int

@@ -8,8 +8,8 @@ from dataclasses import fields
 import numpy as np
 import pytest
 
-from controller.fleet.connectivity.due import Columns, evidence_due, format_measurement
-from controller.fleet.connectivity.spectrum import Evidence, Mode, Thresholds
+from controller.fleet.connectivity.due import Columns, find_due_evidence, format_measurement
+from controller.fleet.connectivity.spectrum import LinkEvidence, Mode, Thresholds
 
 LIMITS = Thresholds(autonomous_after_s=10.0, disconnected_after_s=60.0, rtt_settle_s=5.0)
 
@@ -30,9 +30,9 @@ def row(**measured: float) -> Columns:
     return {name: np.array([value]) for name, value in {**NOTHING, **measured}.items()}
 
 
-def due(columns: Columns, now_s: float) -> list[Evidence]:
+def due(columns: Columns, now_s: float) -> list[LinkEvidence]:
     limits = {f.name: np.array([getattr(LIMITS, f.name)]) for f in fields(Thresholds)}
-    return [evidence for evidence, rows in evidence_due(columns, limits, now_s) if rows[0]]
+    return [evidence for evidence, rows in find_due_evidence(columns, limits, now_s) if rows[0]]
 
 
 @pytest.mark.parametrize("mode", list(Mode))
@@ -43,24 +43,24 @@ def test_a_node_that_was_never_heard_becomes_nothing(mode: Mode) -> None:
 @pytest.mark.parametrize(
     ("measured", "before_s", "at_s", "evidence"),
     [
-        ({"mode": Mode.LIVE, "left_at": 0.0}, 9.9, 10.0, Evidence.LOST),
+        ({"mode": Mode.LIVE, "left_at": 0.0}, 9.9, 10.0, LinkEvidence.LOST),
         (
             {"mode": Mode.EDGE_CACHED, "linked_at": 0.0, "expected_at": 0.0},
             59.9,
             60.0,
-            Evidence.VISIT_LASTS,
+            LinkEvidence.VISIT_LASTS,
         ),
-        ({"mode": Mode.AUTONOMOUS, "last_seen": 0.0}, 59.9, 60.0, Evidence.SILENT_TOO_LONG),
+        ({"mode": Mode.AUTONOMOUS, "last_seen": 0.0}, 59.9, 60.0, LinkEvidence.SILENT_TOO_LONG),
         (
             {"mode": Mode.EDGE_CACHED, "expected_at": 30.0, "overdue_at": 60.0, "interval": 30.0},
             59.9,
             60.0,
-            Evidence.VISIT_OVERDUE,
+            LinkEvidence.VISIT_OVERDUE,
         ),
     ],
 )
 def test_evidence_is_there_once_its_time_has_come(
-    measured: dict[str, float], before_s: float, at_s: float, evidence: Evidence
+    measured: dict[str, float], before_s: float, at_s: float, evidence: LinkEvidence
 ) -> None:
     columns = row(**measured)
     assert due(columns, before_s) == []
@@ -76,4 +76,4 @@ def test_a_round_trip_counts_once_it_has_been_long_for_long_enough() -> None:
     assert due(columns, 5.9) == []
     columns["rtt"][0] = LIMITS.delayed_rtt_s + 1
     assert due(columns, 6.1) == []
-    assert due(columns, 11.1) == [Evidence.ROUND_TRIP_LONG]
+    assert due(columns, 11.1) == [LinkEvidence.ROUND_TRIP_LONG]

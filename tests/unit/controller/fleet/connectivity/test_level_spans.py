@@ -5,8 +5,8 @@ from __future__ import annotations
 from controller.fleet.connectivity.peer_links import (
     MAX_SPANS,
     InSyncPeriod,
+    append_period,
     known_until_s,
-    with_latest,
 )
 
 
@@ -20,8 +20,8 @@ def test_what_lies_behind_a_link_is_known_by_the_last_span_that_was_long_enough(
 def test_a_flapping_link_does_not_push_out_what_tells_most() -> None:
     spans: list[InSyncPeriod] = [InSyncPeriod(0, 100)]
     for start_s in range(200, 300, 2):
-        spans = with_latest(spans, InSyncPeriod(start_s, start_s + 1 - start_s / 1000))
+        spans = append_period(spans, InSyncPeriod(start_s, start_s + 1 - start_s / 1000))
     assert len(spans) == MAX_SPANS
     assert known_until_s(spans, 12) == 88
     assert known_until_s(spans, 0) == spans[-1].until_s
-    assert with_latest(spans, InSyncPeriod(300, 500)) == [InSyncPeriod(300, 500)]
+    assert append_period(spans, InSyncPeriod(300, 500)) == [InSyncPeriod(300, 500)]

@@ -7,9 +7,9 @@ import pytest
 from controller.fleet.connectivity.peer_links import (
     RECORDS_BURST,
     TRANSITIONS,
-    Contact,
     NextSync,
     PeerChange,
+    PeerContact,
     PeerEvidence,
     PeerLinks,
     PeerLinkState,
@@ -56,11 +56,11 @@ def watched(state: PeerLinkState = UP, heard_s: float | None = 0.0) -> PeerLinks
 
 
 def linked(links: PeerLinks, now_s: float, *, in_sync: bool = True) -> PeerChange | None:
-    return links.update(CHILD, Contact(now_s, in_sync), LIMIT_S, now_s)
+    return links.update(CHILD, PeerContact(now_s, in_sync), LIMIT_S, now_s)
 
 
 def gone(links: PeerLinks, now_s: float) -> PeerChange | None:
-    return links.update(CHILD, Contact(None, None), LIMIT_S, now_s)
+    return links.update(CHILD, PeerContact(None, None), LIMIT_S, now_s)
 
 
 def test_a_link_that_is_gone_for_long_is_down_since_it_was_last_heard() -> None:
@@ -78,8 +78,8 @@ def test_a_link_that_is_gone_for_long_is_down_since_it_was_last_heard() -> None:
 def test_a_session_that_no_look_found_is_lost_as_well() -> None:
     links = watched(heard_s=None)
     assert gone(links, 1.0) is None
-    assert links.update(CHILD, Contact(1.5, None), LIMIT_S, 2.0) is None
-    change = links.update(CHILD, Contact(1.5, None), LIMIT_S, 11.0)
+    assert links.update(CHILD, PeerContact(1.5, None), LIMIT_S, 2.0) is None
+    change = links.update(CHILD, PeerContact(1.5, None), LIMIT_S, 11.0)
     assert change is not None
     assert (change.state, change.heard_s) == (DOWN, 1.5)
 
@@ -155,7 +155,7 @@ def test_a_periodic_link_is_recorded_once_for_each_sync_and_is_down_when_one_is_
     links, changes = watched(), []
     for now_s in range(3000):
         synced_s = min(now_s // 900, 1) * 900.0
-        contact = Contact(synced_s, None, NextSync.after(900.0, synced_s))
+        contact = PeerContact(synced_s, None, NextSync.after(900.0, synced_s))
         if change := links.update(CHILD, contact, LIMIT_S, now_s):
             changes.append((now_s, change.state, change.reason, change.heard_s))
     assert changes == [
@@ -168,12 +168,12 @@ def test_a_periodic_link_is_recorded_once_for_each_sync_and_is_down_when_one_is_
 def test_a_sync_that_was_due_while_this_end_was_away_gets_its_grace_after_the_start() -> None:
     links, missed = PeerLinks(), NextSync.restored(-5000.0, 900.0, 0.0)
     links.restore(CHILD, SCHEDULED, -5900.0, 0.0, missed)
-    contact = Contact(None, None, missed)
+    contact = PeerContact(None, None, missed)
     assert [s for s in range(300) if links.update(CHILD, contact, LIMIT_S, s)] == [120]
 
 
 def draining(links: PeerLinks, now_s: float) -> PeerChange | None:
-    return links.update(CHILD, Contact(now_s, in_sync=False, has_backlog=True), LIMIT_S, now_s)
+    return links.update(CHILD, PeerContact(now_s, in_sync=False, has_backlog=True), LIMIT_S, now_s)
 
 
 def test_a_link_is_not_up_while_the_backlog_of_its_outage_arrives() -> None:
@@ -188,12 +188,14 @@ def test_a_visit_that_leaves_a_backlog_makes_nothing_known() -> None:
     links = watched(DOWN)
     draining(links, 100.0)
     for now_s in (101.0, 200.0):
-        assert links.update(CHILD, Contact(100.5, None), LIMIT_S, now_s) is None
+        assert links.update(CHILD, PeerContact(100.5, None), LIMIT_S, now_s) is None
 
 
 def test_a_periodic_sync_that_had_a_backlog_is_recorded_with_its_end() -> None:
     links = watched(SCHEDULED)
     draining(links, 100.0)
-    change = links.update(CHILD, Contact(100.5, None, NextSync.after(900, 100.5)), LIMIT_S, 101.0)
+    change = links.update(
+        CHILD, PeerContact(100.5, None, NextSync.after(900, 100.5)), LIMIT_S, 101.0
+    )
     assert change is not None
     assert (change.state, change.heard_s) == (SCHEDULED, 100.5)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode
+from controller.fleet.connectivity.spectrum import TRANSITIONS, LinkEvidence, Mode
 from souverix.v1 import connectivity_pb2
 
-E, M = Evidence, Mode
+E, M = LinkEvidence, Mode
 
 #: Where evidence leads; what is not here changes nothing.
-EXPECTED: dict[Mode, dict[Evidence, Mode]] = {
+EXPECTED: dict[Mode, dict[LinkEvidence, Mode]] = {
     M.UNKNOWN: {E.LINKED: M.LIVE, E.LINKED_FAR: M.DELAYED, E.LINKED_WITH_BACKLOG: M.RETURNING},
     M.LIVE: {
         E.LINKED_WITH_BACKLOG: M.RETURNING,
@@ -60,7 +60,7 @@ for each in set(Mode) - {M.EDGE_CACHED}:
 
 @pytest.mark.parametrize("mode", Mode)
 def test_every_mode_by_every_evidence(mode: Mode) -> None:
-    transitions = {evidence: TRANSITIONS.get((mode, evidence)) for evidence in Evidence}
+    transitions = {evidence: TRANSITIONS.get((mode, evidence)) for evidence in LinkEvidence}
     assert {e: transition.to for e, transition in transitions.items() if transition} == EXPECTED[
         mode
     ]

@@ -14,17 +14,17 @@ from controller.fleet.connectivity.due import CONNECT_ROUND_TRIPS
 from controller.fleet.connectivity.spectrum import (
     TRANSITIONS,
     VISIT_COMPLETE,
-    Evidence,
+    LinkEvidence,
     Mode,
     Thresholds,
 )
 from controller.fleet.connectivity.table import (
-    FIRST_ROWS,
+    INITIAL_ROWS,
     RTT_WEIGHT,
     SWEEP_BATCH_ROWS,
-    Change,
     ConnectivityTable,
     Disconnect,
+    ModeChange,
 )
 
 LOST = Disconnect("connection_lost", "the stream broke")
@@ -39,7 +39,7 @@ LIMITS = Thresholds(
 )
 
 
-def swept(table: ConnectivityTable, now_s: float) -> list[Change]:
+def swept(table: ConnectivityTable, now_s: float) -> list[ModeChange]:
     return [change for part in table.sweep(now_s) for change in part]
 
 
@@ -71,7 +71,7 @@ def measure(table: ConnectivityTable, rtt_s: float, now_s: float) -> None:
     table.heard("n1", held_s + (rtt_s - held_s) / RTT_WEIGHT, 0, now_s)
 
 
-def visit(table: ConnectivityTable, at_s: float, interval_s: float = 100.0) -> list[Change]:
+def visit(table: ConnectivityTable, at_s: float, interval_s: float = 100.0) -> list[ModeChange]:
     """One complete visit of five seconds, with a backlog."""
     gone, end_s = Disconnect(VISIT_COMPLETE, ""), at_s + 5.0
     changes = [
@@ -278,14 +278,14 @@ def test_a_link_that_takes_anothers_place_is_no_visit() -> None:
 
 def test_rows_grow_and_are_used_again() -> None:
     table = ConnectivityTable(LIMITS)
-    for number in range(FIRST_ROWS * 3):
+    for number in range(INITIAL_ROWS * 3):
         table.linked(f"n{number}", "zone", 0, 0.0)
     row = table.rows_of(["n7"])
     table.forget("n7")
     assert "n7" not in table
     table.linked("fresh", "zone", 0, 1.0)
     assert mode_of(table, "fresh") is Mode.LIVE
-    assert len(table) == FIRST_ROWS * 3
+    assert len(table) == INITIAL_ROWS * 3
     assert table.rows_of(["fresh"]) == row
     table.forget("n7")
 
@@ -372,19 +372,19 @@ class Model:
     expected_s: float | None = None
     history: list[tuple[Mode, float]] = field(default_factory=list)
 
-    def move(self, evidence: Evidence, now_s: float) -> None:
+    def move(self, evidence: LinkEvidence, now_s: float) -> None:
         transition = TRANSITIONS.get((self.mode, evidence))
         if transition is None:
             return
         self.mode, self.turned_s = transition.to, None
-        if evidence in (Evidence.VISITS, Evidence.VISIT_LASTS, Evidence.STOPPED):
+        if evidence in (LinkEvidence.VISITS, LinkEvidence.VISIT_LASTS, LinkEvidence.STOPPED):
             self.expected_s = None
         self.history.append((transition.to, now_s))
 
     def link(self, now_s: float, visits: bool) -> None:
         self.linked_s, self.left_s, self.seen_s, self.turned_s = now_s, None, now_s, None
         self.expected_s = self.expected_s if visits else None
-        self.move(Evidence.VISITS if visits else Evidence.LINKED, now_s)
+        self.move(LinkEvidence.VISITS if visits else LinkEvidence.LINKED, now_s)
 
     def hear(self, rtt_s: float, now_s: float) -> None:
         self.seen_s = now_s
@@ -394,10 +394,10 @@ class Model:
         assert self.linked_s is not None
         self.linked_s, self.left_s, self.turned_s = None, now_s, None
         if stopped:
-            self.move(Evidence.STOPPED, now_s)
+            self.move(LinkEvidence.STOPPED, now_s)
         elif self.mode is Mode.EDGE_CACHED:
             self.expected_s = now_s + INTERVAL_S
-            self.move(Evidence.VISIT_OVER, now_s)
+            self.move(LinkEvidence.VISIT_OVER, now_s)
 
     def sweep(self, now_s: float) -> None:
         if self.linked_s is None:
@@ -411,18 +411,18 @@ class Model:
         silent_s = now_s - max(self.seen_s, self.expected_s or 0.0)
         if self.mode in (Mode.LIVE, Mode.DELAYED):
             if absent_s >= LIMITS.autonomous_after_s + connect_s:
-                self.move(Evidence.LOST, now_s)
+                self.move(LinkEvidence.LOST, now_s)
         elif self.mode is Mode.EDGE_CACHED:
             if self.expected_s is not None and now_s >= self.expected_s + (INTERVAL_S + connect_s):
-                self.move(Evidence.VISIT_OVERDUE, now_s)
+                self.move(LinkEvidence.VISIT_OVERDUE, now_s)
         elif self.mode is Mode.AUTONOMOUS and silent_s >= LIMITS.disconnected_after_s:
-            self.move(Evidence.SILENT_TOO_LONG, now_s)
+            self.move(LinkEvidence.SILENT_TOO_LONG, now_s)
 
     def _sweep_linked(self, now_s: float) -> None:
         assert self.linked_s is not None
         if self.mode is Mode.EDGE_CACHED:
             if self.expected_s is not None and now_s - self.linked_s >= LIMITS.steady_after_s:
-                self.move(Evidence.VISIT_LASTS, now_s)
+                self.move(LinkEvidence.VISIT_LASTS, now_s)
             return
         rtt_s = self.rtt_s if self.rtt_s is not None else math.nan
         long = self.mode is Mode.LIVE and rtt_s > LIMITS.delayed_rtt_s
@@ -433,7 +433,9 @@ class Model:
             return
         self.turned_s = now_s if self.turned_s is None else self.turned_s
         if now_s - self.turned_s >= LIMITS.rtt_settle_s:
-            self.move(Evidence.ROUND_TRIP_LONG if long else Evidence.ROUND_TRIP_SHORT, now_s)
+            self.move(
+                LinkEvidence.ROUND_TRIP_LONG if long else LinkEvidence.ROUND_TRIP_SHORT, now_s
+            )
 
 
 STEP = st.tuples(
@@ -453,7 +455,7 @@ def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
     seen: list[list[tuple[Mode, float]]] = [[] for _ in models]
     now_s = 0.0
 
-    def take(changes: list[Change | None]) -> None:
+    def take(changes: list[ModeChange | None]) -> None:
         for change in changes:
             if change is not None:
                 seen[int(change.node[1:])].append((change.mode, change.at_s))

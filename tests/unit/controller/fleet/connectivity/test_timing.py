@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 from controller.config.sections import AgentsSection, LogSection
 from controller.fleet.connectivity.spectrum import Mode, Thresholds
 from controller.fleet.connectivity.table import ConnectivityTable, Disconnect
-from controller.fleet.connectivity.timing import MAX_NOTICE_S, Timing
+from controller.fleet.connectivity.timing import MAX_DETECTION_S, LinkTiming
 from souverix.node.link.dialling import MAX_SPREAD_S
 from souverix.node.link.link import MAX_HEARTBEAT_SHARE, MAX_SILENCE_LIMIT_S
 
 
-def timing_of(nodes: int, lease_ttl_s: float = LogSection().lease_ttl_s) -> Timing:
+def timing_of(nodes: int, lease_ttl_s: float = LogSection().lease_ttl_s) -> LinkTiming:
     agents = AgentsSection()
-    return Timing(nodes, agents.heartbeat_interval_s, agents.max_heartbeats_per_s, lease_ttl_s)
+    return LinkTiming(nodes, agents.heartbeat_interval_s, agents.max_heartbeats_per_s, lease_ttl_s)
 
 
 def modes(table: ConnectivityTable, now_s: float) -> list[Mode]:
@@ -44,7 +44,9 @@ def test_agents_can_keep_to_every_timing_whatever_the_lease(nodes: int, lease_tt
     assert lease_ttl_s <= timing.leader_silence_s <= MAX_SILENCE_LIMIT_S
     assert timing.spread_s <= MAX_SPREAD_S
     assert timing.leader_silence_s + timing.spread_s <= timing.failover_s
-    assert timing.node_silence_s + timing.adapted(Thresholds()).autonomous_after_s <= MAX_NOTICE_S
+    assert (
+        timing.node_silence_s + timing.adapted(Thresholds()).autonomous_after_s <= MAX_DETECTION_S
+    )
 
 
 def test_a_node_is_not_autonomous_for_the_pause_that_it_was_told() -> None:
