@@ -27,7 +27,7 @@ from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedId
 from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
 from controller.auth.trust_bundle import build_trust_bundle
 from controller.config.moved import PastMove
-from controller.fleet.revocation.targets import Issued, issued_along
+from controller.fleet.revocation.targets import CertificateRef, certificate_refs
 from controller.fleet.trust import Withdrawn, chain_above, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
@@ -130,7 +130,7 @@ class CertificateAuthenticator:
         self._now = now
         self._verified: dict[bytes, ClientIdentity] = {}
         #: The CA chain of every issuer that has been accepted since the CAs last changed.
-        self._ca_chains: dict[_IssuerKey, tuple[Issued, ...]] = {}
+        self._ca_chains: dict[_IssuerKey, tuple[CertificateRef, ...]] = {}
         self._calls = ActiveCalls(now, self._check_again)
         #: Additional checks that run on every authentication and recheck. A check fails by raising `ClientRejected`.
         self.checks: list[Callable[[ClientIdentity], None]] = []
@@ -349,7 +349,7 @@ class CertificateAuthenticator:
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
             # A withdrawn CA may also be revoked. Omit it from the chain, so that its nodes can still recover.
-            tuple(issued_along(chain))[: None if withdrawn is None else 1],
+            tuple(certificate_refs(chain))[: None if withdrawn is None else 1],
             lineage_of(certificate),
             key_hash_of(issuer),
         )

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import ClassVar
 
-from controller.fleet.revocation.targets import Issued
+from controller.fleet.revocation.targets import CertificateRef
 from souverix.trust.authority import BACKDATED
 from souverix.trust.identity import Identity
 from souverix.trust.lineage import Lineage
@@ -23,7 +23,7 @@ class ClientIdentity:
     not_before: datetime
     not_after: datetime
     #: The certificate and its intermediate CAs, excluding the root.
-    issued_chain: tuple[Issued, ...] = ()
+    issued_chain: tuple[CertificateRef, ...] = ()
     #: The renewal history recorded in the certificate, if any.
     lineage: Lineage | None = None
     #: SHA-256 of the key that signed the certificate.

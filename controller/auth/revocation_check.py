@@ -8,7 +8,7 @@ import grpc
 
 from controller.auth.active_calls import ClientRejected
 from controller.auth.identities import ClientIdentity
-from controller.fleet.revocation.entries import Entry, Revocations
+from controller.fleet.revocation.entries import RevocationEntry, Revocations
 from souverix.trust.errors import Reason
 
 
@@ -45,7 +45,7 @@ class RevocationCheck:
             )
 
 
-def format_revocation(entry: Entry, *, renewed: bool) -> str:
+def format_revocation(entry: RevocationEntry, *, renewed: bool) -> str:
     """Formats a revocation's time, author and reason. `renewed` means that a predecessor certificate was revoked."""
     revoke_time = datetime.fromtimestamp(entry.revoke_ms / 1000, UTC)
     description = "was renewed from a certificate that was revoked" if renewed else "was revoked"

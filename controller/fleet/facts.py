@@ -1,6 +1,6 @@
-"""Reads facts: the current value of a key, the domain a node lives in, whether something exists, etags.
+"""Helpers for reading the replicated state: current values, a node's home domain, existence, etags and timestamps.
 
-All functions work on the committed state and on a proposal that is not committed yet.
+They work on both the committed state and uncommitted proposals.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from souverix.internal.v1 import event_pb2
 #: Length of an etag in hexadecimal digits, the same as in `federation/`.
 ETAG_DIGITS = 20
 
-#: Size of the cache for decoded existences. Every call about a node needs one. The key is the event's
-#: bytes, which never change. There is room for as many nodes as the store keeps in memory; each takes about 700 bytes.
+#: Size of the cache of decoded existence events, which every node RPC reads. It is keyed by the immutable event bytes
+#: and matches the number of nodes that the store keeps in memory. An entry takes about 700 bytes.
 EXISTENCE_CACHE_SIZE = 20_000
 
 
 class Facts(Protocol):
-    """Read access to the values of keys. Implemented by `FederationState`, `Proposal` and `StateScan`."""
+    """Read access to the replicated state. Implemented by `State`, `Proposal` and `Scan`."""
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key: the writes that no other write supersedes."""
@@ -46,10 +46,10 @@ class Facts(Protocol):
 
 
 class Winners(Protocol):
-    """The winning writes of one subject by aspect: a dictionary, typed by its keys."""
+    """A subject's winning writes by aspect. Describes a dict whose value type depends on the key."""
 
     def get(self, aspect: Aspect[B], /) -> Write[B] | None:
-        """Returns the write of an aspect, or None."""
+        """Returns the winning write for an aspect, or None."""
 
     def items(self) -> Iterable[tuple[Aspect, Write]]:
         """Returns all aspects with their writes."""
@@ -58,7 +58,7 @@ class Winners(Protocol):
 
 
 class Bodies(Protocol):
-    """The current values of one subject by aspect: a dictionary, typed by its keys."""
+    """A subject's current values by aspect. Describes a dict whose value type depends on the key."""
 
     def get(self, aspect: Aspect[B], /) -> B | None:
         """Returns the value of an aspect, or None."""
@@ -69,11 +69,11 @@ class Bodies(Protocol):
 
 
 class Home(NamedTuple):
-    """The domain a node lives in, according to its placements."""
+    """The domain that a node currently belongs to, according to its placement records."""
 
     domain: str
     epoch: int
-    #: True if more than one domain claims the node: two controllers that could not reach each other have moved it.
+    #: True if several domains claim the node, because two controllers moved it during a partition.
     disputed: bool = False
 
 
@@ -83,7 +83,7 @@ def state_of(facts: Facts) -> FederationState:
 
 
 def authority_in(facts: Facts) -> AuthorityTable:
-    """Returns the authority records in force: for facts of a past time, those of that time."""
+    """Returns the authority table. For a point-in-time view, returns the table as of that time."""
     if isinstance(facts, FederationState):
         return facts.authority
     table: AuthorityTable = getattr(facts, "authority", state_of(facts).authority)
@@ -91,13 +91,13 @@ def authority_in(facts: Facts) -> AuthorityTable:
 
 
 def conflicts_in(facts: Facts) -> ConflictLedger:
-    """Returns the recorded and the open conflicts: for facts of a past time, those of that time."""
+    """Returns the conflict ledger. For a point-in-time view, returns the ledger as of that time."""
     ledger: ConflictLedger = getattr(facts, "conflicts", state_of(facts).conflicts)
     return ledger
 
 
 def domains_of(facts: Facts, subject: str) -> list[str]:
-    """Returns the domains in which events about the subject are known, without those of another node with its id."""
+    """Returns the domains that have events for a subject, excluding the domains of any other node with the same ID."""
     state = state_of(facts)
     domains = state.domains_of_subject.get(subject, ())
     if len(domains) < 2 or not subject.startswith("nodes/"):
@@ -107,10 +107,15 @@ def domains_of(facts: Facts, subject: str) -> list[str]:
 
 
 def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "") -> Home | None:
-    """Returns the domain a node lives in, or None if that is not known here (see `federation.writes.node_chains`).
+    """Returns a node's home domain, or None if it is unknown (see `federation.writes.node_chains`).
 
-    Of several nodes with one id, this selects the id's owner, unless another one lives in the subtree `within`, or has
-    `lived_in` a domain. The node may have no committed event in `within` yet.
+    If several nodes share an ID, the node that owns the ID is selected by default.
+
+    Args:
+        facts: The replicated state.
+        subject: The node's subject, "nodes/{id}".
+        within: If set, prefer a node in this domain's subtree, even if it has no committed event there yet.
+        lived_in: If set, select a node that belongs or once belonged to this domain.
     """
     state = state_of(facts)
     domains = state.domains_of_subject.get(subject, ())
@@ -123,40 +128,41 @@ def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "")
 
 
 def forwarded_from(state: FederationState, via: Sequence[str]) -> str:
-    """Returns the subtree in which the ids of a forwarded request are resolved, or an empty string. `via` lists the
-    controllers that forwarded it.
+    """Returns the domain in whose subtree a forwarded request's IDs are resolved, or an empty string.
+
+    `via` lists the controllers that forwarded the request.
     """
     return (state.authority.domain_served_by(via[0]) or "") if via else ""
 
 
 def resource_name(domain: str, subject: str) -> str:
-    """Returns the name of a resource of a domain, "domains/{domain}/{subject}"."""
+    """Returns the resource name "domains/{domain}/{subject}"."""
     return f"domains/{domain}/{subject}"
 
 
 def exists(facts: Facts, domain: str, subject: str) -> bool:
-    """Tells whether the subject exists in the domain. Nothing exists in a retired one."""
+    """Returns whether a subject exists in a domain. Always false if the domain is retired."""
     winner = facts.winner(as_key((domain, subject, EXISTENCE)))
-    return winner is not None and _existence_in(winner.raw) and not is_retired(facts, domain)
+    return winner is not None and _decode_existence(winner.raw) and not is_retired(facts, domain)
 
 
 def is_retired(facts: Facts, domain: str) -> bool:
-    """Tells whether a domain is retired: for facts of a past time, whether it was then."""
+    """Returns whether a domain is retired, or was retired at the time of a point-in-time view."""
     return domain in state_of(facts).authority.retired and domain not in authority_in(facts).records
 
 
 @functools.lru_cache(maxsize=EXISTENCE_CACHE_SIZE)
-def _existence_in(raw: bytes) -> bool:
-    """Returns the value of an existence event."""
+def _decode_existence(raw: bytes) -> bool:
+    """Decodes an existence event and returns its `exists` flag."""
     return event_pb2.Event.FromString(raw).existence.exists
 
 
 def siblings_by_key(
     facts: Facts, domain: str, subject: str, aspects: Iterable[Aspect]
 ) -> list[tuple[Key, Siblings]]:
-    """Returns the concurrent values of each aspect; an empty tuple for an aspect that was never written."""
+    """Returns the key and concurrent values of each of a subject's `aspects`. Unwritten aspects have no values."""
     keys = [as_key((domain, subject, aspect)) for aspect in aspects]
-    # A shortcut past one look-up for each aspect: whole nodes are read all the time.
+    # Whole nodes are read very often, so fetch all aspects with a single lookup where possible.
     in_memory = None
     if isinstance(facts, StateScan):
         in_memory = facts.aspects(domain, subject)
@@ -169,7 +175,7 @@ def siblings_by_key(
 
 
 def digest_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> str:
-    """Returns an etag: a digest of the concurrent values of each aspect, and of which one wins."""
+    """Computes an etag from each aspect's concurrent values and its winning value."""
     (domain, subject, _), _ = values[0]
     parts = []
     for key, siblings in values:
@@ -190,7 +196,7 @@ def _event_id(write: Write) -> str:
     return f"{write.origin.controller}/{write.origin.incarnation}/{write.sequence}"
 
 
-def conflicted(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> list[str]:
+def find_conflicted_aspects(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> list[str]:
     """Returns the aspects that have conflicting values."""
     rank = state_of(facts).rank
     return [
@@ -201,12 +207,12 @@ def conflicted(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> list[str
 
 
 def is_unconfirmed(facts: Facts, domain: str, write: Write) -> bool:
-    """Tells whether a write was made in place of the master-of-record, which has not confirmed it yet."""
+    """Returns whether a write was made on behalf of the master-of-record and still awaits its confirmation."""
     return write.unconfirmed and not state_of(facts).confirmations.is_confirmed(domain, write)
 
 
-def winners_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winners:
-    """Returns the winning write of each aspect that was ever written."""
+def select_winners(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winners:
+    """Returns the winning write of every aspect that has a value."""
     rank = state_of(facts).rank
     winners: dict[Aspect, Any] = {
         key.aspect: siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, rank)
@@ -226,21 +232,25 @@ def effective_ms(facts: Facts, key: Key, write: Write) -> int:
     return hlc_to_ms(state_of(facts).effective_stamp(key, write))
 
 
-def stated_ms(facts: Facts, key: Key, write: Write, field: str) -> int:
-    """Returns the time that a write states in a field, in milliseconds since the epoch, or else its effective time."""
-    stated = optional_ms(write.body(), field)
-    return effective_ms(facts, key, write) if stated is None else stated
+def field_or_effective_ms(facts: Facts, key: Key, write: Write, field: str) -> int:
+    """Returns the timestamp in `field` of a write's body, in milliseconds since the epoch.
+
+    If the field is unset, returns the effective time of `write`, which is stored under `key`.
+    """
+    field_ms = optional_ms(write.body(), field)
+    return effective_ms(facts, key, write) if field_ms is None else field_ms
 
 
 def arrived_ms(facts: Facts, key: Key, write: Write) -> int | None:
-    """Returns when a write was committed here, in milliseconds since the epoch, or None if it is not committed yet."""
+    """Returns when a write was committed locally, in milliseconds since the epoch, or None if it is uncommitted."""
     stream_state = state_of(facts).streams.get(own_stream(key.domain, write.origin, key.aspect))
     return stream_state.index.time_ms_of(write.sequence) if stream_state is not None else None
 
 
 def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int:
-    """Returns the latest effective time of a subject's writes, in milliseconds since the epoch. `winners` holds the
-    writes by aspect and must not be empty.
+    """Returns the latest effective time among a subject's winning writes, in milliseconds since the epoch.
+
+    `winners` must not be empty.
     """
     aspect, latest = max(winners.items(), key=lambda item: item[1].stamp)
     latest_ms = effective_ms(facts, Key(domain, subject, aspect), latest)
@@ -250,12 +260,12 @@ def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int
 
 
 def timestamp(wall_ms: int) -> Timestamp:
-    """Converts milliseconds since the epoch to a message."""
+    """Converts milliseconds since the epoch to a protobuf `Timestamp`."""
     return Timestamp(seconds=wall_ms // 1000, nanos=wall_ms % 1000 * 1_000_000)
 
 
 def optional_timestamp(wall_ms: int | None) -> Timestamp | None:
-    """Like `timestamp`. Returns None for None, which leaves a field unset."""
+    """Like `timestamp`, but passes None through so that the field stays unset."""
     return None if wall_ms is None else timestamp(wall_ms)
 
 
@@ -269,12 +279,12 @@ def set_time(field: Timestamp, wall_ms: int) -> None:
     field.seconds, field.nanos = wall_ms // 1000, wall_ms % 1000 * 1_000_000
 
 
-def set_span(field: Duration, milliseconds: int) -> None:
+def set_duration(field: Duration, milliseconds: int) -> None:
     """Sets a duration field. `milliseconds` must not be negative."""
     field.seconds, field.nanos = milliseconds // 1000, milliseconds % 1000 * 1_000_000
 
 
 def some_of(names: Sequence[str], limit: int) -> str:
-    """Joins the first `limit` names and counts the others: "a, b and 3 more"."""
+    """Joins the first `limit` names and summarises the rest, as in "a, b and 3 more"."""
     listed, remaining = ", ".join(names[:limit]), len(names) - limit
     return f"{listed} and {remaining} more" if remaining > 0 else listed

@@ -1,5 +1,5 @@
-"""Flags of a node in one number. They stay in memory when the node itself does not. So a pass over all nodes loads only
-the nodes that it needs.
+"""Per-node bit flags that stay in memory when a node is evicted, so that a fleet-wide scan loads only
+relevant nodes.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from federation.state.state import FederationState
 from federation.state.table import Aspects
 from souverix.v1 import lifecycle_pb2, node_pb2
 
-#: The node exists in this domain and lives there.
-LIVES_HERE = 1
+#: The node exists, and this domain is its home.
+IS_HOME = 1
 
-#: The node's maintenance, or another lifecycle state of it, expires.
+#: The node's lifecycle state, such as maintenance, has an expiry time.
 EXPIRES = 2
 
 #: The node's inventory refers to blobs.
@@ -30,12 +30,12 @@ HAS_BLOBS = 4
 HAS_LINK = 8
 
 
-#: Evidence may change the node's lifecycle stage.
-MAY_MOVE = 16
+#: An automatic lifecycle transition may apply to the node.
+MAY_TRANSITION = 16
 
 
-def flags_of(domain: str, aspects: Aspects) -> int:
-    """Returns the flags of a subject. None of its aspects may have concurrent values."""
+def compute_flags(domain: str, aspects: Aspects) -> int:
+    """Computes a subject's flags. The subject must have no concurrent values."""
     flags = 0
     placement, existence = aspects.get(PLACEMENT), aspects.get(EXISTENCE)
     if (
@@ -44,15 +44,15 @@ def flags_of(domain: str, aspects: Aspects) -> int:
         and placement[0].body_as(PLACEMENT).domain == domain
         and existence[0].body_as(EXISTENCE).exists
     ):
-        flags |= LIVES_HERE
+        flags |= IS_HOME
     lifecycle, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
     recorded = lifecycle[0].body_as(LIFECYCLE) if lifecycle else lifecycle_pb2.LifecycleState()
     if recorded.HasField("expire_time"):
         flags |= EXPIRES
     report = aspects.get(ACTUAL_STATE)
-    # An invalid health counts like none, so the report need not be checked.
+    # An invalid health value is treated as unset, so the report needs no validation.
     if not is_stable(recorded, report[0].unchecked_body() if report else node_pb2.ActualState()):
-        flags |= MAY_MOVE
+        flags |= MAY_TRANSITION
     if inventory and inventory[0].body_as(INVENTORY).blobs:
         flags |= HAS_BLOBS
     if LINK_STATE in aspects:
@@ -60,9 +60,10 @@ def flags_of(domain: str, aspects: Aspects) -> int:
     return flags
 
 
-def may_be(state: FederationState, domain: str, subject: str, mask: int) -> bool:
-    """Tells whether a subject may have one of the flags in `mask`. Always true for a subject in memory, which has no
-    stored flags.
+def may_have_flags(state: FederationState, domain: str, subject: str, mask: int) -> bool:
+    """Returns whether a subject may have any of the flags in `mask`.
+
+    Always true for a subject that is in memory, because flags are only stored on eviction.
     """
     flags = state.table.mark(domain, subject)
     return flags is None or bool(flags & mask)

@@ -1,8 +1,9 @@
-"""Counts facts that still need an audit entry: late writes of superseded masters, and quarantined runs.
+"""Counts events that still need an audit entry: late writes from a superseded master-of-record, and quarantined event
+runs.
 
-No caller caused these facts here, so no call audits them. The counts are rebuilt from the log, like the state. A fact
-is counted when its commit is applied, and subtracted when its audit entry is applied. So a new master knows what its
-predecessor did not audit.
+These events arrive through sync, so no RPC audits them. A count goes up when the event's commit is applied and down
+when its audit entry is applied. Because the counts are rebuilt from the log, a new leader knows which entries its
+predecessor did not write.
 """
 
 from __future__ import annotations
@@ -15,46 +16,47 @@ from federation.state.state import Applied, FederationState
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import audit_pb2
 
-#: Audit action for the late writes of a superseded master.
+#: Audit action for late writes from a superseded master-of-record.
 SUPERSEDED_WRITE = "superseded.write"
 
-#: Audit action for quarantined runs.
+#: Audit action for quarantined event runs.
 RUN_QUARANTINED = "run.quarantined"
 
-#: Number of kinds that are counted separately. All further ones are counted together. A healthy federation has none. A
-#: hostile peer that invents streams must not fill the memory or the log.
-MAX_FACTS = 256
+#: Maximum number of separately counted groups. Further events share a catch-all group, so that a hostile peer cannot
+#: fill memory or the log by inventing streams. A healthy federation has no groups.
+MAX_GROUPS = 256
 
 
-class Fact(NamedTuple):
-    """The key of a count. One audit entry covers all facts with the same key."""
+class UnauditedGroup(NamedTuple):
+    """Identifies a group of similar events that share one audit entry."""
 
     action: str
     domain: str
-    #: The controller that made the write or the run.
+    #: The controller that wrote the events.
     controller: str
-    #: The reason, in UPPER_SNAKE.
+    #: The reason code, in UPPER_SNAKE_CASE.
     reason: str
 
 
 @dataclass(slots=True)
-class Tally:
-    """The number of facts, and the last one as an example."""
+class UnauditedCount:
+    """The number of events in a group, with the latest event as an example."""
 
     count: int
     example: str
 
 
 class PendingAudit:
-    """Facts without an audit entry, counted by kind."""
+    """Counts of the events that have no audit entry yet, by group."""
 
     def __init__(self, state: FederationState) -> None:
-        self.unaudited: dict[Fact, Tally] = {}
+        self.unaudited: dict[UnauditedGroup, UnauditedCount] = {}
         self._state = state
 
     def record_commit(self, applied: Applied) -> None:
-        """Updates the counts from one commit. Late writes count only if this controller is the domain's
-        master-of-record. Other masters audit their own.
+        """Updates the counts after a commit.
+
+        Late writes are only counted by the domain's master-of-record, which is responsible for auditing them.
         """
         for item in applied.audits:
             if item.stream.origin.controller == self._state.controller:
@@ -63,50 +65,50 @@ class PendingAudit:
             record = self._state.authority.records.get(key.domain)
             if record is not None and record.master_of_record == self._state.controller:
                 controller = write.origin.controller
-                fact = Fact(SUPERSEDED_WRITE, key.domain, controller, "TERM_SUPERSEDED")
-                self._count(fact, f"{key.subject} {key.aspect} {write.sequence}")
+                group = UnauditedGroup(SUPERSEDED_WRITE, key.domain, controller, "TERM_SUPERSEDED")
+                self._count(group, f"{key.subject} {key.aspect} {write.sequence}")
         for stream, reason in applied.quarantined:
-            fact = Fact(RUN_QUARANTINED, stream.domain, stream.origin.controller, reason)
-            self._count(fact, f"{stream.lane.name.lower()} lane")
+            group = UnauditedGroup(RUN_QUARANTINED, stream.domain, stream.origin.controller, reason)
+            self._count(group, f"{stream.lane.name.lower()} lane")
 
     def records(self, limit: int) -> list[audit_pb2.AuditRecord]:
-        """Returns at most `limit` audit records for the counted facts. Each record covers all facts of its kind."""
+        """Builds one audit record per group, up to `limit` records."""
         return [
             audit_pb2.AuditRecord(
                 principal=f"controller:{self._state.controller}",
-                action=fact.action,
-                resource=f"domains/{fact.domain}",
-                source=f"controller:{fact.controller}" if fact.controller else "",
+                action=group.action,
+                resource=f"domains/{group.domain}",
+                source=f"controller:{group.controller}" if group.controller else "",
                 outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
-                reason=fact.reason,
+                reason=group.reason,
                 suppressed_count=tally.count,
                 details={
-                    "domain": fact.domain,
-                    "controller": fact.controller,
+                    "domain": group.domain,
+                    "controller": group.controller,
                     "last": tally.example,
                 },
             )
-            for fact, tally in islice(self.unaudited.items(), limit)
+            for group, tally in islice(self.unaudited.items(), limit)
         ]
 
     def stored(self) -> bytes:
-        """See `Fold.stored`."""
-        facts = [
-            snapshot_pb2.UnauditedEvent(**fact._asdict(), count=tally.count, example=tally.example)
-            for fact, tally in self.unaudited.items()
+        """Serialises the counts for a snapshot."""
+        events = [
+            snapshot_pb2.UnauditedEvent(**group._asdict(), count=tally.count, example=tally.example)
+            for group, tally in self.unaudited.items()
         ]
-        return snapshot_pb2.UnauditedEvents(facts=facts).SerializeToString()
+        return snapshot_pb2.UnauditedEvents(facts=events).SerializeToString()
 
     def restore(self, data: bytes) -> None:
-        """See `Fold.restore`."""
-        for each in snapshot_pb2.UnauditedEvents.FromString(data).facts:
-            fact = Fact(each.action, each.domain, each.controller, each.reason)
-            self.unaudited[fact] = Tally(each.count, each.example)
+        """Restores the counts from a snapshot."""
+        for event in snapshot_pb2.UnauditedEvents.FromString(data).facts:
+            group = UnauditedGroup(event.action, event.domain, event.controller, event.reason)
+            self.unaudited[group] = UnauditedCount(event.count, event.example)
 
-    def _count(self, fact: Fact, example: str) -> None:
-        if fact not in self.unaudited and len(self.unaudited) >= MAX_FACTS:
-            fact = Fact(fact.action, "", "", "MANY_STREAMS")
-        tally = self.unaudited.setdefault(fact, Tally(0, example))
+    def _count(self, group: UnauditedGroup, example: str) -> None:
+        if group not in self.unaudited and len(self.unaudited) >= MAX_GROUPS:
+            group = UnauditedGroup(group.action, "", "", "MANY_STREAMS")
+        tally = self.unaudited.setdefault(group, UnauditedCount(0, example))
         tally.count += 1
         tally.example = example
 
@@ -114,9 +116,11 @@ class PendingAudit:
         if record.action not in (SUPERSEDED_WRITE, RUN_QUARANTINED):
             return
         details = record.details
-        fact = Fact(record.action, details["domain"], details["controller"], record.reason)
-        tally = self.unaudited.get(fact)
+        group = UnauditedGroup(
+            record.action, details["domain"], details["controller"], record.reason
+        )
+        tally = self.unaudited.get(group)
         if tally is not None:
             tally.count -= record.suppressed_count
             if tally.count <= 0:
-                del self.unaudited[fact]
+                del self.unaudited[group]

@@ -1,7 +1,7 @@
-"""Resources of a domain: how their names, facts and etags belong together.
+"""Maps domain-scoped API resources to records in the replicated state.
 
-The name of a resource is "domains/DOMAIN/COLLECTION/ID". Its facts have the subject "COLLECTION/ID". One aspect holds
-its value, and another one its existence.
+The resource "domains/DOMAIN/COLLECTION/ID" is stored under the subject "COLLECTION/ID". One aspect stores its value,
+and another records whether it exists.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from google.protobuf.message import Message
 
 from controller.fleet.facts import (
     Facts,
-    conflicted,
     digest_of,
     effective_time,
     exists,
+    find_conflicted_aspects,
     is_unconfirmed,
     siblings_by_key,
 )
@@ -34,21 +34,21 @@ M = TypeVar("M", bound=Message)
 
 @dataclass(frozen=True)
 class ResourceKind(Generic[M]):
-    """One kind of resource."""
+    """Describes how one kind of resource is named, stored and read."""
 
-    #: The resource as clients see it. Common fields, such as `etag`, are filled if it has them.
+    #: The API message type. Standard fields such as `etag` are populated if the message has them.
     message: type[M]
-    #: The collection in its name, such as "policies".
+    #: The collection segment of the resource name, such as "policies".
     collection: str
-    #: The aspect that holds its value: the `spec`, or a record with more fields of the resource.
+    #: The aspect that stores the value: either the `spec`, or a record with several of the resource's fields.
     aspect: Aspect
-    #: Aspects that controllers add, such as a verdict. Watches show their changes. The etag does not depend on them.
+    #: Aspects written by controllers, such as a verdict. Their changes trigger watches but do not affect the etag.
     status_aspects: tuple[Aspect, ...] = ()
-    #: False: the resource has no existence of its own, and is there once it was written.
+    #: If false, the resource has no existence record, and exists permanently once written.
     deletable: bool = True
 
     def subject(self, resource_id: str) -> str:
-        """Returns the subject of a resource's facts."""
+        """Returns the subject under which a resource is stored."""
         return f"{self.collection}/{resource_id}"
 
     def name(self, domain: str, subject: str) -> str:
@@ -56,7 +56,7 @@ class ResourceKind(Generic[M]):
         return f"domains/{domain}/{subject}"
 
     def named(self, name: str) -> tuple[str, str]:
-        """Returns domain and subject for the name of a resource. Raises `InvalidWrite`."""
+        """Parses a resource name into (domain, subject). Raises `InvalidWrite` if the name is malformed."""
         parts = name.split("/")
         if (
             len(parts) != 4
@@ -67,7 +67,7 @@ class ResourceKind(Generic[M]):
         return parts[1], self.subject(parts[3])
 
     def misnamed(self, name: str, form: str) -> InvalidWrite:
-        """Returns the error for a name that does not have the right form."""
+        """Builds the error for a name that does not match the pattern `form`."""
         return InvalidWrite(f'name {name[:160]!r} is not of the form "{form}"', field="name")
 
     @property
@@ -76,20 +76,20 @@ class ResourceKind(Generic[M]):
         return (EXISTENCE, self.aspect) if self.deletable else (self.aspect,)
 
     def etag(self, facts: Facts, domain: str, subject: str) -> str:
-        """Returns the etag. It changes with each write of the resource."""
+        """Returns the resource's etag, which changes with every write."""
         return digest_of(facts, siblings_by_key(facts, domain, subject, self.aspects))
 
     def keys(self, domain: str, subject: str) -> list[Key]:
-        """Returns the keys that hold a resource."""
-        return [Key(domain, subject, each) for each in (*self.aspects, *self.status_aspects)]
+        """Returns the state keys under which a resource is stored."""
+        return [Key(domain, subject, aspect) for aspect in (*self.aspects, *self.status_aspects)]
 
     def exists(self, facts: Facts, domain: str, subject: str) -> bool:
-        """Tells whether a resource exists here."""
-        written = facts.winner(Key(domain, subject, self.aspect)) is not None
-        return written and (not self.deletable or exists(facts, domain, subject))
+        """Returns whether a resource exists."""
+        is_written = facts.winner(Key(domain, subject, self.aspect)) is not None
+        return is_written and (not self.deletable or exists(facts, domain, subject))
 
     def read(self, facts: Facts, domain: str, subject: str) -> M | None:
-        """Returns the resource, or None if it does not exist here."""
+        """Returns the resource, or None if it does not exist."""
         if not self.exists(facts, domain, subject):
             return None
         values = siblings_by_key(facts, domain, subject, self.aspects)
@@ -98,7 +98,7 @@ class ResourceKind(Generic[M]):
             "id": subject.partition("/")[2],
             "domain": domain,
             "etag": digest_of(facts, values),
-            "conflicted_aspects": conflicted(facts, values),
+            "conflicted_aspects": find_conflicted_aspects(facts, values),
         }
         existence = EXISTENCE.read(facts, domain, subject) if self.deletable else None
         if existence is not None and existence.HasField("time"):
@@ -123,19 +123,23 @@ class ResourceKind(Generic[M]):
         )
 
     def required(self, facts: Facts, domain: str, subject: str) -> M:
-        """Returns the resource. Raises `NotFound`."""
+        """Returns the resource, or raises `NotFound` if it does not exist."""
         resource = self.read(facts, domain, subject)
         if resource is None:
             raise self.missing(domain, subject)
         return resource
 
     def missing(self, domain: str, subject: str) -> NotFound:
-        """Returns the error for a resource that does not exist here."""
+        """Builds the error for a resource that does not exist."""
         name = self.name(domain, subject)
-        return NotFound(f"{name} is deleted, or not known here", subject=name, domain=domain)
+        return NotFound(
+            f"{name} not found; it was deleted or is unknown to this controller",
+            subject=name,
+            domain=domain,
+        )
 
     def names_in(self, state: FederationState, domains: Iterable[str]) -> list[str]:
-        """Returns the names of all resources that were ever known in these domains, in order."""
+        """Returns the sorted names of all resources of this kind in `domains`, including deleted resources."""
         return sorted(
             self.name(domain, subject)
             for domain in domains
@@ -148,7 +152,7 @@ POLICY = ResourceKind(policy_pb2.Policy, "policies", aspects.POLICY)
 
 @dataclass(frozen=True)
 class SingletonKind(ResourceKind[M]):
-    """A kind of resource that each domain has exactly once. Its value is empty until it is written."""
+    """A resource kind with exactly one instance per domain. The value is empty until it is first written."""
 
     deletable: bool = False
 
@@ -157,7 +161,7 @@ class SingletonKind(ResourceKind[M]):
         return f"domains/{domain}/{self.collection}"
 
     def named(self, name: str) -> tuple[str, str]:
-        """Returns domain and subject for the name of the resource. Raises `InvalidWrite`."""
+        """Parses the resource name into (domain, subject). Raises `InvalidWrite` if the name is malformed."""
         domain = name.removeprefix("domains/").partition("/")[0]
         subject = f"domains/{domain}"
         if name != self.name(domain, subject) or not is_valid_id(domain):
@@ -165,5 +169,5 @@ class SingletonKind(ResourceKind[M]):
         return domain, subject
 
     def exists(self, facts: Facts, domain: str, subject: str) -> bool:
-        """Tells whether the domain exists here."""
+        """Returns whether the resource's domain exists."""
         return is_known(facts, domain)

@@ -1,4 +1,4 @@
-"""The facts about the domains' keys for secrets: which key is the present one, and who must not get it."""
+"""Reads the state of each domain's secret encryption keys: which key is current, and which controllers are excluded."""
 
 from __future__ import annotations
 
@@ -13,34 +13,36 @@ from souverix.v1.secret_pb2 import SecretKey
 
 
 def published_key(domain: str) -> Key[SecretKey]:
-    """Returns where the public key of a domain is."""
+    """Returns the state key under which a domain's public key is published."""
     return Key(domain, f"secret-keys/{domain}", SECRET_KEY)
 
 
 def wrapped_key(recipient: str, name: str) -> Key[WrappedSecretKey]:
-    """Returns where the key with this name is for the controller of the domain `recipient`."""
+    """Returns the state key of the secret key `name`, as wrapped for the controller of domain `recipient`."""
     return Key(recipient, f"secret-keys/{name}", WRAPPED_SECRET_KEY)
 
 
-def exclusions(state: FederationState, domain: str) -> dict[str, int]:
-    """Returns the controllers in a domain's subtree that were retired or revoked, each with a number that rises
-    whenever this happens.
-    """
+def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
+    """Returns the number of retirements and revocations of each excluded controller in a domain's subtree."""
     tree, sealed = state.authority, state.validity.bounds.sealed_incarnation
-    records = [tree.records[each] for each in tree.subtree_of(domain) if each in tree.records]
-    records += [each for each in tree.retired.values() if tree.is_within(each.domain, domain)]
+    records = [tree.records[name] for name in tree.subtree_of(domain) if name in tree.records]
+    records += [record for record in tree.retired.values() if tree.is_within(record.domain, domain)]
     return {
-        each.controller: count
-        for each in records
-        if each.controller
-        and (count := incarnation_block(sealed(each.controller)) + (each.domain in tree.retired))
+        record.controller: count
+        for record in records
+        if record.controller
+        and (
+            count := incarnation_block(sealed(record.controller)) + (record.domain in tree.retired)
+        )
     }
 
 
 def lost_exclusion_count(state: FederationState, domain: str) -> int:
-    """Returns how many retirements and revocations a domain's key has counted that the log does not contain."""
+    """Returns how many retirements and revocations are reflected in a domain's key generation but missing from
+    the log.
+    """
     generations = (write.body().generation for write in state.siblings(published_key(domain)))
-    return max(0, max(generations, default=0) - sum(exclusions(state, domain).values()))
+    return max(0, max(generations, default=0) - sum(count_exclusions(state, domain).values()))
 
 
 def key_epoch(state: FederationState, domain: str) -> int:
@@ -50,35 +52,37 @@ def key_epoch(state: FederationState, domain: str) -> int:
 
 
 def key_holder_domain(state: FederationState, domain: str) -> str:
-    """Returns the domain of the controller that creates the key of `domain`. Empty: it is not known."""
+    """Returns the domain of the controller that creates the key for `domain`, or an empty string if it is unknown."""
     controller = delivering_controller(state.authority, domain)
     return (controller and state.authority.domain_served_by(controller)) or ""
 
 
 def replaced_key_names(state: FederationState, domain: str) -> set[str]:
-    """Returns the names of a domain's keys that were ever replaced."""
+    """Returns the names of all of a domain's replaced keys."""
     writes = state.siblings(published_key(domain))
     return {name for write in writes for name in write.body().earlier_names}
 
 
-def present_key(state: FederationState, domain: str) -> SecretKey | None:
-    """Returns the key of a domain, or None unless its own controller has published it after all known exclusions."""
+def current_secret_key(state: FederationState, domain: str) -> SecretKey | None:
+    """Returns a domain's current key, or None if its controller has not published a key since the latest exclusion."""
     write = state.winner(published_key(domain))
     if write is None:
         return None
     (controller, incarnation), key = write.origin, write.body()
-    is_present = (
+    is_current = (
         controller == delivering_controller(state.authority, domain)
         and incarnation > state.validity.bounds.sealed_incarnation(controller)
-        and key.generation >= sum(exclusions(state, domain).values())
+        and key.generation >= sum(count_exclusions(state, domain).values())
         and key.epoch >= key_epoch(state, domain)
     )
-    return key if is_present else None
+    return key if is_current else None
 
 
 def key_names(state: FederationState, domain: str) -> list[str]:
-    """Returns the names of a domain's keys, the oldest first. After a restore, there can be concurrent lists."""
+    """Returns the names of a domain's keys, oldest first. Merges the concurrent lists that a restore can leave
+    behind.
+    """
     keys = [write.body() for write in state.siblings(published_key(domain))]
     names = (name for key in keys for name in (*key.earlier_names, key.name))
-    # A controller above can write this fact, too. It must not have the key of another domain wrapped.
+    # An upstream controller can also write this record, and must not be able to get another domain's key wrapped.
     return [name for name in dict.fromkeys(names) if name.startswith(f"{domain}/")]

@@ -1,7 +1,7 @@
-"""Records each time a controller's log was set back, that is, replaced by an older state of itself.
+"""Records log rollbacks, in which a controller's log is replaced by an older copy.
 
-A restored backup sets the log back once. A copy of the controller that runs beside the original sets it back again and
-again. So the record counts repeats, and the controller waits longer after each one.
+Restoring a backup rolls the log back once. A cloned controller running alongside the original causes repeated
+rollbacks, so the record counts repeats and the controller backs off exponentially.
 """
 
 from __future__ import annotations
@@ -19,34 +19,33 @@ from federation.state.dropped_events import MAX_TRACKED_EVENTS
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
-#: A record counts as a repeat if the previous one is at most this old.
+#: A rollback is a repeat if it happens within this time of the previous rollback.
 REPEAT_WINDOW_MS = 3_600_000
 
-#: Repeats that the repair after one restore can cause: one when the controller learns that events are lost, others when
-#: versions were given up.
-REPEATS_OF_A_REPAIR = 4
+#: Number of repeats that a single restore can legitimately cause: one when the controller discovers lost events, and
+#: more when forked events are dropped.
+MAX_REPEATS_PER_RESTORE = 4
 
-#: Longest pause before a controller continues under a new incarnation. Each incarnation creates new streams at all
-#: peers.
+#: Maximum backoff before a controller starts a new incarnation. Each incarnation creates new streams on every peer.
 MAX_PAUSE_S = 60.0
 
-#: The end of the year 9999. A wrong clock can give an event a later time, which cannot be printed.
+#: The end of the year 9999. A faulty clock can produce later timestamps, which cannot be formatted.
 _LAST_SECOND = 253_402_300_799
 
 
-def key_of(domain: str, controller: str) -> Key[facts_pb2.LogRolledBack]:
-    """Returns the key of a controller's record."""
+def rollback_record_key(domain: str, controller: str) -> Key[facts_pb2.LogRolledBack]:
+    """Returns the state key of a controller's rollback record."""
     return Key(domain, f"controllers/{controller}", LOG_ROLLED_BACK)
 
 
 def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
-    """Returns the record of the latest restore of a domain's controller, or None.
+    """Returns the latest restore record of a domain's controller, or None.
 
-    A record that was refilled from a peer is concurrent with the current one. The incarnation decides between them,
-    because the clock of a restored host may be wrong. The highest key epoch applies.
+    A record recovered from a peer is concurrent with the current record. The higher incarnation wins, because a
+    restored host's clock may be wrong. The result carries the highest key epoch of all records.
     """
     authority = authority_in(facts).records.get(domain)
-    writes = facts.siblings(key_of(domain, authority.controller)) if authority else ()
+    writes = facts.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
     if not writes:
         return None
     records = [write.body() for write in writes]
@@ -56,40 +55,59 @@ def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
 
 
 def restored_incarnation(facts: Facts, domain: str) -> int:
-    """Returns the incarnation that the latest recorded restore of a domain's controller started, or 0."""
+    """Returns the incarnation started by the latest recorded restore of a domain's controller, or 0."""
     record = latest_record(facts, domain)
     return record.incarnation if record is not None else 0
 
 
-def is_unrecorded(facts: Facts, identity: Identity) -> bool:
-    """Returns whether a controller writes under a later incarnation and its log does not say why."""
+def has_unrecorded_restore(facts: Facts, identity: Identity) -> bool:
+    """Returns whether a controller has started a new incarnation after a restore, but has not yet recorded the
+    restore.
+    """
     state = state_of(facts)
-    restored = _last_restore(state, identity)
-    if not restored:
+    restore_incarnation = _last_restore(state, identity)
+    if not restore_incarnation:
         return False
-    writes = facts.siblings(key_of(identity.domain, identity.controller))
+    writes = facts.siblings(rollback_record_key(identity.domain, identity.controller))
     is_in_tree = state.authority.path_of(identity.domain) is not None
-    return is_in_tree and all(write.body().incarnation < restored for write in writes)
+    return is_in_tree and all(write.body().incarnation < restore_incarnation for write in writes)
 
 
 def _last_restore(state: FederationState, identity: Identity) -> int:
-    """Returns the latest incarnation that a restore has started and that may lack a valid record, or 0."""
-    revoked = state.validity.bounds.sealed_incarnation(identity.controller)
-    if identity.incarnation > revoked + 1:
+    """Returns the latest incarnation that was started by a restore and may have no valid record, or 0."""
+    revoked_incarnation = state.validity.bounds.sealed_incarnation(identity.controller)
+    if identity.incarnation > revoked_incarnation + 1:
         return identity.incarnation
-    if not revoked or identity.incarnation <= revoked:
+    if not revoked_incarnation or identity.incarnation <= revoked_incarnation:
         return 0
-    # A revocation voids the record of a restore that the parent had not seen. That must not end recovery mode.
-    voided = (
+    # A revocation invalidates any restore record that the parent had not seen. That must not end recovery mode.
+    invalidated_incarnations = (
         stream.origin.incarnation
-        for stream, held in state.own_streams().items()
-        if (stream.domain, stream.lane) == (identity.domain, Lane.CONTROL) and not held.applied
+        for stream, stream_state in state.own_streams().items()
+        if (stream.domain, stream.lane) == (identity.domain, Lane.CONTROL)
+        and not stream_state.applied
     )
-    return max((each for each in voided if each % INCARNATIONS_PER_BLOCK != 1), default=0)
+    return max(
+        (
+            incarnation
+            for incarnation in invalidated_incarnations
+            if incarnation % INCARNATIONS_PER_BLOCK != 1
+        ),
+        default=0,
+    )
 
 
-def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts_pb2.LogRolledBack:
-    """Returns the next record, for a domain's controller that continues under another incarnation."""
+def build_rollback_record(
+    facts: Facts, domain: str, incarnation: int, now_ms: int
+) -> facts_pb2.LogRolledBack:
+    """Builds the rollback record for a controller that is starting a new incarnation.
+
+    Args:
+        facts: The replicated state, which may contain a previous rollback record.
+        domain: The controller's domain.
+        incarnation: The new incarnation number.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
     record = facts_pb2.LogRolledBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
     record.start_time.CopyFrom(record.time)
@@ -103,23 +121,26 @@ def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts
 
 
 def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
-    """Returns the time to wait before the next incarnation, in seconds. So two copies that set each other back do this
-    at most once a minute.
+    """Returns how many seconds to wait before starting the next incarnation.
+
+    The backoff slows two clones that keep rolling each other back to one rollback per minute.
     """
     previous = state.winner(key)
-    excess_repeats = previous.body().repeats - REPEATS_OF_A_REPAIR if previous is not None else 0
+    excess_repeats = (
+        previous.body().repeats - MAX_REPEATS_PER_RESTORE if previous is not None else 0
+    )
     return min(MAX_PAUSE_S, 2.0**excess_repeats) if excess_repeats > 0 else 0.0
 
 
 def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
-    """Describes a dropped event, so that people can make the change again."""
-    written = Timestamp(seconds=min(hlc_to_ms(event.stamp) // 1000, _LAST_SECOND))
+    """Describes a dropped event so that an operator can redo the change."""
+    write_time = Timestamp(seconds=min(hlc_to_ms(event.stamp) // 1000, _LAST_SECOND))
     return (
         f"{event.aspect} of {event.subject}, by {event.principal} at {event.controller}, "
-        f"{written.ToJsonString()}"
+        f"{write_time.ToJsonString()}"
     )
 
 
 def format_dropped_count(dropped: facts_pb2.DroppedEvents) -> str:
-    """Returns the number of dropped events, for people."""
+    """Formats the number of dropped events for display."""
     return f"{dropped.count} or more" if dropped.count >= MAX_TRACKED_EVENTS else str(dropped.count)

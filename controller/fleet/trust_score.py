@@ -16,8 +16,12 @@ from controller.fleet.attestation.states import Integrity
 from controller.fleet.enrollment.hardware import current_tpm_evidence, expects_tpms
 from controller.fleet.enrollment.trust_chain import latest_bound_quote
 from controller.fleet.facts import Bodies, Facts, effective_ms
-from controller.fleet.lifecycle.stages import ISOLATED, stage_of
-from controller.fleet.revocation.nodes import is_issuer_revoked, is_node_revoked, issuer_of
+from controller.fleet.lifecycle.stages import ISOLATED, get_lifecycle_stage
+from controller.fleet.revocation.nodes import (
+    is_issuer_revoked,
+    is_node_revoked,
+    node_certificate_issuer,
+)
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware, has_serial_vanished
 from controller.fleet.supply.installed import Installed, installed_on, verdict_on
@@ -106,7 +110,7 @@ class TrustEvidence(NamedTuple):
     """What follows from the facts of a node, the revocations of its certificates, and who vouches for its TPM."""
 
     doubts: int
-    #: From `issuer_of`.
+    #: From `node_certificate_issuer`.
     issuer: str
     #: When its verification becomes old, in milliseconds since the epoch. 0: it is not verified.
     attestation_old_ms: int
@@ -135,12 +139,12 @@ def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> T
         doubts |= Doubt.ATTESTATION_INVALID.bit
     if ACTUAL_STATE not in bodies:
         doubts |= Doubt.NOT_REPORTED.bit
-    if stage_of(bodies.get(LIFECYCLE)) in ISOLATED:
+    if get_lifecycle_stage(bodies.get(LIFECYCLE)) in ISOLATED:
         doubts |= Doubt.ISOLATED.bit
     if incident is not None and not incident.HasField("resolve_time"):
         doubts |= Doubt.AGENT_REFUSED.bit
     chain = bodies.get(TRUST_CHAIN)
-    issuer = issuer_of(facts, domain, subject, chain)
+    issuer = node_certificate_issuer(facts, domain, subject, chain)
     if is_node_revoked(facts, issuer.partition("/")[0] or domain, subject, chain):
         doubts |= Doubt.CERTIFICATE_REVOKED.bit
     key_storage, of_tpm = _key_evidence(facts, domain, subject, bodies)

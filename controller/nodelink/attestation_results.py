@@ -18,7 +18,7 @@ from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import timestamp
-from controller.fleet.lifecycle.transitions import transit
+from controller.fleet.lifecycle.transitions import apply_transition
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.identifiers import Aspect
@@ -112,7 +112,7 @@ def draft_decision(
         attestation, lifecycle, decision.expected, is_fresh=decision.is_fresh, principal=principal
     )
     if request is not None:
-        write(LIFECYCLE, transit(lifecycle, request, proposal.wall_ms))
+        write(LIFECYCLE, apply_transition(lifecycle, request, proposal.wall_ms))
     state = recorded_integrity(attestation)
     failed = state is Integrity.FAILED
     recovered = attestation.previous_state == int(Integrity.FAILED)

@@ -45,7 +45,7 @@ from controller.fleet.commands.messages import (
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, inherited_freezes
 from controller.fleet.facts import set_time
-from controller.fleet.lifecycle.transitions import takes_command
+from controller.fleet.lifecycle.transitions import accepts_command
 from controller.fleet.supply.config_files import add_labels
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
@@ -252,7 +252,7 @@ class Dispatcher:
 
     def _accepts_action(self, domain: str, node: str, action: str) -> bool:
         lifecycle = LIFECYCLE.read(self._replica.state, domain, f"nodes/{node}")
-        return takes_command(lifecycle, action)
+        return accepts_command(lifecycle, action)
 
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
         domain, now_ms = command.domain, self._clock.now_ms()

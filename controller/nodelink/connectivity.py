@@ -22,7 +22,7 @@ from controller.fleet.connectivity.due import estimate_connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Disconnect, ModeChange
 from controller.fleet.facts import exists, home_of, timestamp
-from controller.fleet.node_flags import HAS_LINK, may_be
+from controller.fleet.node_flags import HAS_LINK, may_have_flags
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
 from controller.nodelink.link import Link
 from controller.nodelink.links import RETIME_FACTOR, Links
@@ -257,7 +257,7 @@ class ConnectivityRecorder:
                 scan = StateScan(state)
                 for subject in batch:
                     is_known = subject.partition("/")[2] in known
-                    if not is_known and may_be(state, domain, subject, HAS_LINK):
+                    if not is_known and may_have_flags(state, domain, subject, HAS_LINK):
                         recorded = LINK_STATE.read(scan, domain, subject)
                         if recorded is not None:
                             yield subject, domain, recorded

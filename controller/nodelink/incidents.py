@@ -11,8 +11,13 @@ from typing import Any
 
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import Facts, exists, timestamp
-from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.lifecycle.stages import (
+    ISOLATED,
+    TRANSITIONS,
+    LifecycleTrigger,
+    get_lifecycle_stage,
+)
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.scheduling.token_bucket import TokenBucket
@@ -134,7 +139,7 @@ def is_backlog_rejected(facts: Facts, domain: str, node: str) -> bool:
 
 def is_isolated(facts: Facts, domain: str, node: str) -> bool:
     """Returns whether a node is isolated, for any reason."""
-    return stage_of(LIFECYCLE.read(facts, domain, f"nodes/{node}")) in ISOLATED
+    return get_lifecycle_stage(LIFECYCLE.read(facts, domain, f"nodes/{node}")) in ISOLATED
 
 
 def draft_resolution(
@@ -230,13 +235,15 @@ def _draft_backlog_rejection(
     _draft_incident(proposal, domain, node, incident)
     key = Key(domain, f"nodes/{node}", LIFECYCLE)
     lifecycle = key.read(proposal)
-    if (stage_of(lifecycle), Trigger.QUARANTINE) not in TRANSITIONS:
+    if (get_lifecycle_stage(lifecycle), LifecycleTrigger.QUARANTINE) not in TRANSITIONS:
         return
     principal = f"controller:{proposal.identity.controller}"
     request = TransitionRequest(
-        Trigger.QUARANTINE,
+        LifecycleTrigger.QUARANTINE,
         f"the node's report backlog was rejected: {incident.reason}",
         exit_condition=EXIT_CONDITION,
         decided_by=principal,
     )
-    proposal.write(*key, transit(lifecycle, request, proposal.wall_ms), principal=principal)
+    proposal.write(
+        *key, apply_transition(lifecycle, request, proposal.wall_ms), principal=principal
+    )

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controller.config.sections import ControllerSection
 from controller.fleet.secret_keys import (
-    exclusions,
+    count_exclusions,
     key_epoch,
     key_names,
     replaced_key_names,
@@ -74,7 +74,7 @@ class DomainKeys:
         may be missing an exclusion, so keys that are known to have been replaced are never reused.
         """
         seed, state = self._store.shared.entries[self.seed_entry], self._state
-        excluded, epoch = exclusions(state, domain), key_epoch(state, domain)
+        excluded, epoch = count_exclusions(state, domain), key_epoch(state, domain)
         replaced_names = replaced_key_names(state, domain)
         salt = json.dumps([excluded, epoch], sort_keys=True)
         while True:

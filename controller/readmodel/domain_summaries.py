@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.desired.effective import PolicyAtRevision, merge_untagged_policies
-from controller.fleet.facts import set_span, set_time
+from controller.fleet.facts import set_duration, set_time
 from controller.fleet.twin.component_views import (
     value_for,
 )
@@ -261,7 +261,7 @@ class DomainSummaries:
         oldest_ms = oldest.of(domains, now_ms, self.freshness.cut_off(domains))
         if oldest_ms is not None:
             set_time(summary.oldest_report_time, oldest_ms)
-            set_span(summary.drift.stale_by, now_ms - oldest_ms)
+            set_duration(summary.drift.stale_by, now_ms - oldest_ms)
 
     def _scope(self, domains: Sequence[str]) -> ScopeSums:
         return ScopeSums(self.columns, domains, self.freshness)

@@ -29,14 +29,14 @@ from controller.fleet.facts import (
     Bodies,
     Facts,
     Winners,
-    conflicted,
     effective_ms,
+    find_conflicted_aspects,
     optional_ms,
+    select_winners,
     siblings_by_key,
     updated_ms,
-    winners_of,
 )
-from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, shown_lifecycle
+from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.supply.installed import Installed, installed_on
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
 from controller.fleet.twin.component_views import (
@@ -292,7 +292,7 @@ def summarise(
     """
     domain, subject = node_at.home.domain, node_at.subject
     values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
-    winners = winners_of(facts, values)
+    winners = select_winners(facts, values)
     bodies: Bodies = {
         aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
@@ -314,7 +314,7 @@ def summarise(
     return NodeSummary(
         domain=domain,
         unconfirmed=any_unconfirmed(facts, domain, winners),
-        conflicted=node_at.home.disputed or bool(conflicted(facts, values)),
+        conflicted=node_at.home.disputed or bool(find_conflicted_aspects(facts, values)),
         valid_until_ms=valid_until_ms,
         **fields,
         **compared._asdict(),
@@ -422,7 +422,7 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         fields["create_ms"] = existence.time.ToMilliseconds()
     if (lifecycle := bodies.get(LIFECYCLE)) is not None:
         fields["recorded_phase"] = lifecycle.phase
-        fields["phase"] = shown_lifecycle(lifecycle, actual).phase
+        fields["phase"] = display_lifecycle(lifecycle, actual).phase
     component_type = spec.component_type if spec is not None else ""
     if (desired := bodies.get(DESIRED_STATE)) is not None:
         fields["declared"] = desired.policy, target_versions(desired, component_type, actual)

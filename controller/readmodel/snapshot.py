@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, NodeColumns, Rows
@@ -107,7 +107,9 @@ class Snapshot:
         numbers, count = np.arange(len(self.columns))[rows], self.columns.pending_rollouts
         return count(numbers, self.now_ms) if count else np.full(len(numbers), NOT_COUNTED)
 
-    def in_stages(self, stages: Collection[Stage], rows: Rows = ALL_ROWS) -> npt.NDArray[np.bool_]:
+    def in_stages(
+        self, stages: Collection[LifecycleStage], rows: Rows = ALL_ROWS
+    ) -> npt.NDArray[np.bool_]:
         """Returns which nodes are in one of some stages of the lifecycle."""
         phases = [stage.phase for stage in stages if not stage.state]
         states = self.columns.values["lifecycle_state"].existing_codes(
@@ -149,14 +151,14 @@ class Snapshot:
             mode != int(Mode.LIVE),
             self.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
             (health == node_pb2.RUNTIME_HEALTH_DEGRADED)
-            | self.in_stages((Stage.DEGRADED, Stage.QUARANTINED), rows),
+            | self.in_stages((LifecycleStage.DEGRADED, LifecycleStage.QUARANTINED), rows),
             is_one_of(mode, (Mode.AUTONOMOUS, Mode.DISCONNECTED)),
             health == node_pb2.RUNTIME_HEALTH_FAILED,
         )
         urgency = np.zeros(len(mode), np.uint8)
         for rank, applies in enumerate(worst_last, 1):
             urgency[applies] = rank
-        urgency[self.in_stages((Stage.RETIRED,), rows)] = 0
+        urgency[self.in_stages((LifecycleStage.RETIRED,), rows)] = 0
         return urgency
 
     def _integrity(self, rows: Rows) -> Column:

@@ -106,7 +106,9 @@ async def _find_audit_gaps(replica: Replica) -> list[Loss]:
 def _recovered_offsets(state: FederationState, domain: str, current: Origin) -> range:
     """Returns the log offsets of the events that were recovered or re-appended after the last restore."""
     since_ms, offsets = 0, []
-    if (write := state.winner(set_back.key_of(domain, current.controller))) is not None:
+    if (
+        write := state.winner(set_back.rollback_record_key(domain, current.controller))
+    ) is not None:
         record = write.body()
         since_ms = record.time.ToMilliseconds() - (record.repeats + 1) * set_back.REPEAT_WINDOW_MS
         index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index

@@ -31,7 +31,7 @@ from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.desired.release_review import ReleaseReview
 from controller.fleet.revocation.entries import Revocations
-from controller.fleet.set_back import key_of, pause_s
+from controller.fleet.set_back import pause_s, rollback_record_key
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
 from controller.pki.key_sharing import KeySharing
@@ -403,7 +403,7 @@ class Replica:
             "event log rollback detected: a peer is ahead; starting a new incarnation",
             extra={"peer": peer, "forgotten_incarnation": incarnation},
         )
-        await asyncio.sleep(pause_s(self.state, key_of(identity.domain, identity.id)))
+        await asyncio.sleep(pause_s(self.state, rollback_record_key(identity.domain, identity.id)))
         await asyncio.to_thread(self.continuity.incarnation_file.advance, incarnation + 1)
         # Another replica may win the next election, and can learn of the rollback only from the log.
         self.incarnation = max(self.incarnation, incarnation + 1)

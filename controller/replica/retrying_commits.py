@@ -139,7 +139,7 @@ async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bo
 
 async def record_restore(state: FederationState, journal: Journal) -> bool:
     """Records a detected restore in the log, unless it is already recorded. Returns False if the write fails."""
-    while set_back.is_unrecorded(state, journal.identity):
+    while set_back.has_unrecorded_restore(state, journal.identity):
         try:
             await journal.submit(recovery.record_restore)
         except (JournalError, LogError, WrongState) as error:

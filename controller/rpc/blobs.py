@@ -8,7 +8,7 @@ from functools import cache
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ContentNotCopied
-from controller.fleet.node_flags import HAS_BLOBS, may_be
+from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
 from controller.replica.owners import ContentClaim
@@ -125,7 +125,7 @@ def _references_to(
         if (
             domain in references
             or not sees(domain)
-            or not may_be(state, domain, subject, HAS_BLOBS)
+            or not may_have_flags(state, domain, subject, HAS_BLOBS)
         ):
             continue
         for write in scan.siblings(Key(domain, subject, INVENTORY)):

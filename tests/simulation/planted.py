@@ -76,7 +76,9 @@ def _always(value: Any) -> Make:
 
 
 def _catch_up_at_once(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda state, domain: recovery_module.open_record(state, domain) is not None
+    return lambda state, domain: (
+        recovery_module.unfinished_recovery_record(state, domain) is not None
+    )
 
 
 class _NoCipher:

@@ -87,7 +87,7 @@ def machines() -> list[Machine]:
             "Lifecycle of a node",
             "controller/fleet/lifecycle/stages.py",
             "The lifecycle state of a node. The master-of-record of its domain makes the transitions.",
-            stages.Stage.PROVISIONING,
+            stages.LifecycleStage.PROVISIONING,
             stages.TRANSITIONS,
         ),
         Machine(

@@ -11,15 +11,15 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
-from controller.fleet.revocation.entries import MAX_IN_FORCE, read_entry
+from controller.fleet.revocation.entries import MAX_ACTIVE_REVOCATIONS, read_revocation
 from controller.fleet.revocation.nodes import revoked_principals
 from controller.fleet.revocation.targets import (
     COLLECTION,
-    is_subject,
-    issued_to,
-    read_request,
-    spec_of,
-    subject_of_identity,
+    build_revocation_spec,
+    find_certificate_owner,
+    identity_subject,
+    is_revocation_subject,
+    parse_revocation_request,
 )
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
@@ -43,7 +43,11 @@ class _Revocations(ResourceKind[revocation_pb2.Revocation]):
     def named(self, name: str) -> tuple[str, str]:
         """Returns domain and subject for the name of a revocation. Raises `InvalidWrite`."""
         domain, _, subject = name.removeprefix("domains/").partition("/")
-        if name != self.name(domain, subject) or not is_valid_id(domain) or not is_subject(subject):
+        if (
+            name != self.name(domain, subject)
+            or not is_valid_id(domain)
+            or not is_revocation_subject(subject)
+        ):
             raise self.misnamed(name, "domains/{domain}/revocations/{id}")
         return domain, subject
 
@@ -66,12 +70,14 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
                 "reason", "is required: others read it when they wonder why they are refused"
             )
         self._check_reach(domain)
-        revocation_request = read_request(request, domain, self._parent_of)
+        revocation_request = parse_revocation_request(request, domain, self._parent_of)
         if (
             revocation_request.certificates.HasField("fingerprint")
             and not revocation_request.principal
         ):
-            owner = issued_to(self._state, domain, revocation_request.certificates.fingerprint)
+            owner = find_certificate_owner(
+                self._state, domain, revocation_request.certificates.fingerprint
+            )
             revocation_request = revocation_request._replace(principal=owner)
         subject = revocation_request.subject
 
@@ -85,14 +91,17 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
                 domain,
                 subject,
                 REVOCATION,
-                spec_of(revocation_request, request.reason, facts.wall_ms),
+                build_revocation_spec(revocation_request, request.reason, facts.wall_ms),
             )
 
         return await self.write(request, caller, domain, subject, decide)
 
     def read(self, facts: Facts, domain: str, subject: str) -> revocation_pb2.Revocation | None:
         """Returns a revocation, with all its values combined, or None if it does not exist here."""
-        revocation, entry = super().read(facts, domain, subject), read_entry(facts, domain, subject)
+        revocation, entry = (
+            super().read(facts, domain, subject),
+            read_revocation(facts, domain, subject),
+        )
         if revocation is None or entry is None:
             return None
         if entry.issued_before_s is not None:
@@ -106,7 +115,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
     def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
         """Returns the names of all revocations in the scope. Raises `InvalidWrite` for an invalid principal."""
         if request.principal:
-            subject_of_identity(request.principal)
+            identity_subject(request.principal)
         return super().candidates(request, scope)
 
     def matches(self, request: Any, resource: revocation_pb2.Revocation) -> bool:
@@ -129,7 +138,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "TOO_MANY_REVOCATIONS",
-                f"{MAX_IN_FORCE} revocations of domain {domain} are in force, as many as may be; replace its "
+                f"{MAX_ACTIVE_REVOCATIONS} revocations of domain {domain} are in force, as many as may be; replace its "
                 "authority, which ends every certificate that it issued",
                 {"domain": domain},
             )

@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import effective_ms, stated_ms
-from controller.fleet.lifecycle.stages import MAINTENANCE, Stage, stage_of
+from controller.fleet.facts import effective_ms, field_or_effective_ms
+from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.measurements import Change
@@ -26,13 +26,21 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from souverix.v1 import lifecycle_pb2, node_pb2
 
-DECOMMISSIONING: Final = (Stage.DECOMMISSIONING_GRACEFUL, Stage.DECOMMISSIONING_EMERGENCY)
+DECOMMISSIONING: Final = (
+    LifecycleStage.DECOMMISSIONING_GRACEFUL,
+    LifecycleStage.DECOMMISSIONING_EMERGENCY,
+)
 
 #: In the other stages, somebody works on the node, or it has left. Drift and lost connectivity are expected then.
-IN_SERVICE: Final = frozenset(Stage) - {*MAINTENANCE, *DECOMMISSIONING, Stage.UPDATE, Stage.RETIRED}
+IN_SERVICE: Final = frozenset(LifecycleStage) - {
+    *MAINTENANCE,
+    *DECOMMISSIONING,
+    LifecycleStage.UPDATE,
+    LifecycleStage.RETIRED,
+}
 
 #: A quarantine has its own item, which says more than the node's health or drift.
-OPERATING: Final = IN_SERVICE - {Stage.QUARANTINED}
+OPERATING: Final = IN_SERVICE - {LifecycleStage.QUARANTINED}
 
 #: Returns the transitions of a subject's aspect, in order.
 History = Callable[[str, Aspect[Any]], Sequence[Write]]
@@ -59,7 +67,7 @@ class CheckedNode:
         self.domain, self.subject = node_at.home.domain, node_at.subject
         self.id = node_at.subject.partition("/")[2]
         self.lifecycle, self.stage_since_ms = self.dated_value(LIFECYCLE, "last_transition_time")
-        self.stage = stage_of(self.lifecycle)
+        self.stage = get_lifecycle_stage(self.lifecycle)
         #: The earliest time at which a check may have another result, although nothing is written.
         self.requeue_at_ms: int | None = None
 
@@ -97,7 +105,7 @@ class CheckedNode:
         write = self.facts.winner(key)
         if write is None:
             return aspect.message(), 0
-        return write.body(), stated_ms(self.facts, key, write, time_field)
+        return write.body(), field_or_effective_ms(self.facts, key, write, time_field)
 
     def requeue_at(self, time_ms: int) -> None:
         """Schedules another check of the node at `time_ms`, in milliseconds since the epoch, unless that has passed."""
@@ -162,13 +170,13 @@ class Fleet:
             results[code] = holds(values[code])
         return results[codes]
 
-    def in_stages(self, stages: Collection[Stage]) -> Mask:
+    def in_stages(self, stages: Collection[LifecycleStage]) -> Mask:
         """Returns the nodes that are in one of some lifecycle stages."""
         present, which = self._stages
         return np.array([stage in stages for stage in present], np.bool_)[which]
 
     @cached_property
-    def _stages(self) -> tuple[list[Stage], npt.NDArray[np.intp]]:
+    def _stages(self) -> tuple[list[LifecycleStage], npt.NDArray[np.intp]]:
         """The stages that occur, and for each node the index of its stage among them."""
         states = self._columns.values["lifecycle_state"].values
         pairs = self.column("recorded_phase").astype(np.int64) * len(states) + self.column(
@@ -177,7 +185,7 @@ class Fleet:
         distinct, which = np.unique(pairs, return_inverse=True)
         parts = (divmod(pair, len(states)) for pair in distinct.tolist())
         recorded = (lifecycle_pb2.LifecycleState(phase=p, state=states[code]) for p, code in parts)
-        return list(map(stage_of, recorded)), which
+        return list(map(get_lifecycle_stage, recorded)), which
 
     def has_lasted(self, nodes: Mask, since_ms: Times, duration_s: float) -> Mask:
         """Returns those of some nodes for which a duration has passed. The others are checked again when it has."""
@@ -210,7 +218,7 @@ FindMembers = Callable[[Fleet], Iterable[Members]]
 class NodeCheck(NamedTuple):
     """See `node_check`."""
 
-    stages: frozenset[Stage]
+    stages: frozenset[LifecycleStage]
     candidates: Candidates
     members: FindMembers | None
     ignores: Change
@@ -229,7 +237,7 @@ MEASUREMENTS_AND_POLICIES: Final = Change.MEASUREMENTS | Change.POLICIES
 def node_check(
     *,
     candidates: Candidates,
-    stages: Collection[Stage] = tuple(Stage),
+    stages: Collection[LifecycleStage] = tuple(LifecycleStage),
     members: FindMembers | None = None,
     ignores: Change = Change.NOTHING,
 ) -> Callable[[CheckNode], NodeCheck]:

@@ -23,7 +23,7 @@ from controller.fleet.facts import (
     exists,
     home_of,
     optional_ms,
-    set_span,
+    set_duration,
     timestamp,
 )
 from controller.fleet.twin.hops import controller_chain
@@ -221,7 +221,7 @@ class _Report:
             outages=tally.outages,
             earlier_events_missing=is_missing,
         )
-        set_span(node.up, tally.up_ms)
-        set_span(node.down, tally.down_ms)
-        set_span(node.unknown, tally.unknown_ms)
+        set_duration(node.up, tally.up_ms)
+        set_duration(node.down, tally.down_ms)
+        set_duration(node.unknown, tally.unknown_ms)
         self._finished.append(node)

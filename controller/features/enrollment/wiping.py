@@ -15,9 +15,9 @@ from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import Facts, resource_name
-from controller.fleet.lifecycle.decommissioning import began_ms
-from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.lifecycle.decommissioning import decommission_start_ms
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revocation.nodes import certificate_owner
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
@@ -88,17 +88,19 @@ class Wipes(Part):
         wiped_text = "keys, stored state and data" if data_wiped else "keys and stored state only"
         steps = [
             TransitionRequest(
-                Trigger.CONFIRM_DECOMMISSION_STEP,
+                LifecycleTrigger.CONFIRM_DECOMMISSION_STEP,
                 f"the node has deleted its {wiped_text}",
                 step=lifecycle_pb2.DECOMMISSION_STEP_WIPED,
                 decided_by=departing.principal,
             )
         ]
-        if stage_of(key.read(proposal)) is not Stage.RETIRED:
+        if get_lifecycle_stage(key.read(proposal)) is not LifecycleStage.RETIRED:
             controller = f"controller:{proposal.identity.controller}"
-            steps.append(TransitionRequest(Trigger.RETIRE, "it is wiped", decided_by=controller))
+            steps.append(
+                TransitionRequest(LifecycleTrigger.RETIRE, "it is wiped", decided_by=controller)
+            )
         for request in steps:
-            new_state = transit(key.read(proposal), request, proposal.wall_ms)
+            new_state = apply_transition(key.read(proposal), request, proposal.wall_ms)
             proposal.write(*key, new_state, principal=request.decided_by)
         record = audit_pb2.AuditRecord(
             principal=departing.principal,
@@ -133,7 +135,7 @@ class Wipes(Part):
             client.identity.domain,
         ):
             raise _not_ordered(client.principal)
-        began = began_ms(self._replica.histories.of(node.subject, LIFECYCLE))
+        began = decommission_start_ms(self._replica.histories.of(node.subject, LIFECYCLE))
         return _DepartingNode(
             client.principal,
             Key(node.home.domain, node.subject, LIFECYCLE),

@@ -20,7 +20,7 @@ from controller.features.graph.traversal import (
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import DeclaredEdges
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.lifecycle.updates import shown_lifecycle
+from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.twin.connectivity import controller_mode, mode_now
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.vertices import (
@@ -269,7 +269,7 @@ class GraphReads:
             message.runtime_health = report.runtime.health
         lifecycle = LIFECYCLE.read(self._facts, domain, vertex)
         if lifecycle is not None:
-            message.phase = shown_lifecycle(lifecycle, report).phase
+            message.phase = display_lifecycle(lifecycle, report).phase
 
     def _fill_edge(self, message: graph_pb2.Edge, edge: Edge) -> None:
         setattr(message, "from", edge.start)

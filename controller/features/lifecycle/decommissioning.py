@@ -19,11 +19,11 @@ from controller.fleet.commands.decommission_steps import (
 )
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import command_subject, get_delivery
-from controller.fleet.facts import Facts, conflicted, resource_name
-from controller.fleet.lifecycle.decommissioning import began_ms, next_step
-from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
-from controller.fleet.revocation.nodes import revocation_of
+from controller.fleet.facts import Facts, find_conflicted_aspects, resource_name
+from controller.fleet.lifecycle.decommissioning import decommission_start_ms, next_step
+from controller.fleet.lifecycle.stages import LifecycleTrigger
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
+from controller.fleet.revocation.nodes import build_node_revocation
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import COMMAND, LIFECYCLE
@@ -86,14 +86,14 @@ class DecommissionReconciler(Reconciler[str]):
             return None
         key = Key(node_at.home.domain, subject, LIFECYCLE)
         step = next_step(key.read(facts))
-        if step is None or conflicted(facts, [(key, facts.siblings(key))]):
+        if step is None or find_conflicted_aspects(facts, [(key, facts.siblings(key))]):
             return None
         if step in NODE_STEPS:
             return self._due_by_node(facts, key, step)
         if step != _CERTIFICATES or self.replica.credentials is None:
             return _Due(key, None, step, {})
         now_ms = self.replica.steady_clock.now_ms()
-        revoked, spec = revocation_of(facts, *key[:2], "the node is decommissioned", now_ms)
+        revoked, spec = build_node_revocation(facts, *key[:2], "the node is decommissioned", now_ms)
         # Only a controller of the issuing domain, or one above, can revoke them.
         is_own = self.state.authority.is_within(
             revoked.domain, self.replica.config.controller.domain
@@ -106,7 +106,7 @@ class DecommissionReconciler(Reconciler[str]):
         self, facts: Facts, key: Key, step: lifecycle_pb2.DecommissionStep
     ) -> _Due | None:
         node = key.subject.partition("/")[2]
-        began = began_ms(self.replica.histories.of(key.subject, LIFECYCLE))
+        began = decommission_start_ms(self.replica.histories.of(key.subject, LIFECYCLE))
         command = build_step_command(node, step, began, self.me, self.replica.steady_clock.now_ms())
         issued = Key(key.domain, command_subject(command.command_id), COMMAND)
         if facts.winner(issued) is None:
@@ -131,14 +131,16 @@ class DecommissionReconciler(Reconciler[str]):
             details=due.evidence,
         )
         reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
-        confirm = TransitionRequest(Trigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
+        confirm = TransitionRequest(
+            LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step
+        )
         self._transition(proposal, due.lifecycle, confirm)
         if next_step(due.lifecycle.read(proposal)) is None:
-            retire = TransitionRequest(Trigger.RETIRE, "the whole checklist is done")
+            retire = TransitionRequest(LifecycleTrigger.RETIRE, "the whole checklist is done")
             self._transition(proposal, due.lifecycle, retire)
         self.audit(proposal, due.lifecycle.domain, record)
 
     def _transition(self, proposal: Proposal, key: Key, request: TransitionRequest) -> None:
-        new_state = transit(key.read(proposal), request, proposal.wall_ms)
+        new_state = apply_transition(key.read(proposal), request, proposal.wall_ms)
         new_state.decided_by = self.principal
         proposal.write(*key, new_state, principal=self.principal)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from functools import partial
 
 from controller.fleet.facts import Facts, exists, home_of
-from controller.fleet.lifecycle.transitions import expired
-from controller.fleet.node_flags import EXPIRES, may_be
+from controller.fleet.lifecycle.transitions import end_expired_maintenance
+from controller.fleet.node_flags import EXPIRES, may_have_flags
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
@@ -32,7 +32,7 @@ class MaintenanceExpiry(Reconciler[Key]):
     def _nodes(self) -> Iterator[Key | None]:
         state = self.state
         for domain, subject in state.subjects_everywhere("nodes"):
-            can_expire = may_be(state, domain, subject, EXPIRES)
+            can_expire = may_have_flags(state, domain, subject, EXPIRES)
             yield Key(domain, subject, LIFECYCLE) if can_expire else None
 
     def note(self, applied: Applied) -> None:
@@ -55,7 +55,7 @@ class MaintenanceExpiry(Reconciler[Key]):
         )
 
     def _end(self, proposal: Proposal, key: Key) -> None:
-        new_state = expired(self._recorded(proposal, key), proposal.wall_ms)
+        new_state = end_expired_maintenance(self._recorded(proposal, key), proposal.wall_ms)
         if new_state is not None:
             new_state.decided_by = self.principal
             proposal.write(*key, new_state, principal=self.principal)

@@ -12,10 +12,10 @@ from functools import partial
 
 from controller.features.lifecycle.rule_breaches import RuleBreaches
 from controller.fleet.domain_rules import effective_quarantine_rules
-from controller.fleet.facts import Facts, conflicted
-from controller.fleet.lifecycle.evidence import facts_of
-from controller.fleet.lifecycle.quarantine import Breach, quarantine
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.facts import Facts, find_conflicted_aspects
+from controller.fleet.lifecycle.evidence import read_lifecycle_evidence
+from controller.fleet.lifecycle.quarantine import Breach, quarantine_for_breach
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -86,7 +86,7 @@ class QuarantineReconciler(Reconciler[str]):
         if decided is None:
             return
         key, request = decided
-        new_state = transit(key.read(proposal), request, proposal.wall_ms)
+        new_state = apply_transition(key.read(proposal), request, proposal.wall_ms)
         proposal.write(*key, new_state, principal=self.principal)
         record = audit_pb2.AuditRecord(
             action="node.quarantined",
@@ -105,9 +105,15 @@ class QuarantineReconciler(Reconciler[str]):
         key = Key(node_at.home.domain, subject, LIFECYCLE)
         rules = effective_quarantine_rules(facts, key.domain)
         now_ms = wall_clock_ms()
-        node_facts = facts_of(facts, key.domain, subject, self.replica.histories.of, now_ms)
-        if rules is None or node_facts is None or conflicted(facts, [(key, facts.siblings(key))]):
+        node_facts = read_lifecycle_evidence(
+            facts, key.domain, subject, self.replica.histories.of, now_ms
+        )
+        if (
+            rules is None
+            or node_facts is None
+            or find_conflicted_aspects(facts, [(key, facts.siblings(key))])
+        ):
             return None
         score = DriftAnalyzer(facts, now_ms).drift_of(node_at).score
-        request = quarantine(node_facts, rules, breach, score)
+        request = quarantine_for_breach(node_facts, rules, breach, score)
         return (key, replace(request, decided_by=self.principal)) if request is not None else None

@@ -12,18 +12,18 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, arrived_ms, conflicted, exists, home_of
+from controller.fleet.facts import Facts, arrived_ms, exists, find_conflicted_aspects, home_of
 from controller.fleet.lifecycle.evidence import (
     REPORTED_WITHIN_MS,
-    counts_later,
-    facts_of,
     immediate_transitions,
     is_stable,
     pending_transition,
+    read_lifecycle_evidence,
+    will_report_become_current,
 )
-from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
-from controller.fleet.node_flags import MAY_MOVE, may_be
+from controller.fleet.lifecycle.stages import LifecycleTrigger
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
+from controller.fleet.node_flags import MAY_TRANSITION, may_have_flags
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -40,7 +40,7 @@ TRIGGER_ASPECTS = (LIFECYCLE, LINK_STATE, ACTUAL_STATE)
 class _Pending(NamedTuple):
     """A move that the node's health supports, and since when, in monotonic seconds."""
 
-    transition: Trigger
+    transition: LifecycleTrigger
     since_s: float
 
 
@@ -99,7 +99,7 @@ class LifecycleReconciler(Reconciler[str]):
 
     def _nodes(self, domain: str) -> Iterator[str | None]:
         for subject in self.state.subjects_of(domain, "nodes"):
-            yield subject if may_be(self.state, domain, subject, MAY_MOVE) else None
+            yield subject if may_have_flags(self.state, domain, subject, MAY_TRANSITION) else None
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
@@ -114,7 +114,7 @@ class LifecycleReconciler(Reconciler[str]):
         key = Key(home.domain, subject, LIFECYCLE)
         for request in due:
             decided = replace(request, decided_by=self.principal)
-            new_state = transit(key.read(proposal), decided, proposal.wall_ms)
+            new_state = apply_transition(key.read(proposal), decided, proposal.wall_ms)
             proposal.write(*key, new_state, principal=self.principal)
 
     def _due_transitions(
@@ -123,7 +123,9 @@ class LifecycleReconciler(Reconciler[str]):
         """Returns the moves that are due, or in how many seconds one may be, or None."""
         domain = self._deciding_domain(facts, subject)
         history, now_ms = self.replica.histories.of, wall_clock_ms()
-        node_facts = facts_of(facts, domain, subject, history, now_ms) if domain else None
+        node_facts = (
+            read_lifecycle_evidence(facts, domain, subject, history, now_ms) if domain else None
+        )
         if domain is None or node_facts is None:
             self._timers.pop(subject, None)
             return None
@@ -133,7 +135,7 @@ class LifecycleReconciler(Reconciler[str]):
         pending = pending_transition(node_facts, automation)
         if pending is None:
             self._timers.pop(subject, None)
-            return REPORTED_WITHIN_MS / 1000 if counts_later(node_facts) else None
+            return REPORTED_WITHIN_MS / 1000 if will_report_become_current(node_facts) else None
         timer = self._timers.get(subject)
         if timer is None or timer.transition is not pending.transition:
             since_s = _arrived_s(facts, domain, subject)
@@ -153,7 +155,7 @@ class LifecycleReconciler(Reconciler[str]):
         if not exists(facts, home.domain, subject):
             return None
         key = Key(home.domain, subject, LIFECYCLE)
-        return None if conflicted(facts, [(key, facts.siblings(key))]) else home.domain
+        return None if find_conflicted_aspects(facts, [(key, facts.siblings(key))]) else home.domain
 
 
 def _arrived_s(facts: Facts, domain: str, subject: str) -> float:

@@ -9,8 +9,8 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.lifecycle.evidence import CURRENT
-from controller.fleet.lifecycle.quarantine import SERVING, Breach, tolerated_s
+from controller.fleet.lifecycle.evidence import CURRENT_REPORT_MODES
+from controller.fleet.lifecycle.quarantine import SERVING_STAGES, Breach, grace_period_s
 from controller.readmodel.columns import NodeColumns
 from souverix.v1 import domain_pb2, node_pb2
 
@@ -26,8 +26,8 @@ class RuleBreaches:
     def due(self, columns: NodeColumns, rules: Rules, now_s: float) -> Iterator[tuple[str, Breach]]:
         """Scans all nodes. Yields those ("nodes/{id}") that have been in breach for longer than is tolerated."""
         serving = columns.column("present") & (
-            np.isin(columns.column("recorded_phase"), [stage.phase for stage in SERVING])
-            & np.isin(columns.column("mode"), list(CURRENT))
+            np.isin(columns.column("recorded_phase"), [stage.phase for stage in SERVING_STAGES])
+            & np.isin(columns.column("mode"), list(CURRENT_REPORT_MODES))
         )
         score = _by_row(columns, rules, lambda each: each.drift_score or math.inf)
         in_breach = {
@@ -41,7 +41,7 @@ class RuleBreaches:
             since_s[: len(previous_s)] = previous_s
             since_s = np.where(mask, np.minimum(since_s, now_s), math.inf)
             self._since_s[breach] = since_s
-            tolerated = _by_row(columns, rules, partial(tolerated_s, breach=breach))
+            tolerated = _by_row(columns, rules, partial(grace_period_s, breach=breach))
             for subject in columns.subjects(np.flatnonzero(since_s + tolerated <= now_s)):
                 yield subject, breach
 

@@ -9,7 +9,7 @@ from controller.fleet.assignment.record import assignment_of, in_progress
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import delivery_key, get_delivery_state
 from controller.fleet.facts import Facts, exists, some_of
-from controller.fleet.lifecycle.stages import Stage, stage_of
+from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.rollouts.runs import runs_in
 from controller.fleet.trust import trust_along
 from controller.fleet.twin.domain import is_known
@@ -28,7 +28,7 @@ from souverix.v1 import move_pb2, rollout_pb2
 #: Most ids in one sentence. The others are counted.
 MAX_NAMED = 5
 
-_REVOKED = (Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED)
+_REVOKED = (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED)
 
 #: States in which a rollout still depends on the source's reports.
 _IN_WAVES = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_PAUSED)
@@ -90,7 +90,7 @@ def lives_in(facts: Facts, domain: str, subject: str) -> bool:
 
 def must_follow(facts: Facts, domain: str, subject: str) -> bool:
     """Tells whether a node lives in a domain, and may still have an agent."""
-    stage = stage_of(LIFECYCLE.read(facts, domain, subject))
+    stage = get_lifecycle_stage(LIFECYCLE.read(facts, domain, subject))
     return lives_in(facts, domain, subject) and stage not in _REVOKED
 
 

@@ -26,7 +26,7 @@ from controller.fleet.drift_waivers import (
     POLICY_FIELD,
     VERSION_FIELD,
 )
-from controller.fleet.lifecycle.updates import shown_lifecycle
+from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.revisions.history import history_of
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.trust_score import TRUST_ASPECTS
@@ -193,7 +193,7 @@ class _Explainer:
         recorded = self._node_key(LIFECYCLE).read(self._state)
         if recorded is None:
             return ""
-        shown = shown_lifecycle(recorded, self._node_key(ACTUAL_STATE).read(self._state))
+        shown = display_lifecycle(recorded, self._node_key(ACTUAL_STATE).read(self._state))
         return "" if shown is recorded else shown.reason
 
     def _node_key(self, aspect: Aspect) -> Key:

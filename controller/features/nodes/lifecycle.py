@@ -8,11 +8,11 @@ from controller.auth.roles import Role
 from controller.features.nodes.writes import change_of, write_node
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts
-from controller.fleet.lifecycle.decommissioning import began_ms
-from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
-from controller.fleet.revocation.nodes import certificate_owner, revocation_of
-from controller.fleet.revocation.targets import subject_of_identity
+from controller.fleet.lifecycle.decommissioning import decommission_start_ms
+from controller.fleet.lifecycle.stages import LifecycleTrigger
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
+from controller.fleet.revocation.nodes import build_node_revocation, certificate_owner
+from controller.fleet.revocation.targets import identity_subject
 from controller.fleet.supply.hardware import hardware_of
 from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import NodeAt
@@ -39,13 +39,13 @@ class NodeLifecycle(Part):
         """Moves a node to another lifecycle stage. Raises `InvalidField` if the transition is unknown."""
         check_text(request.reason, "reason")
         check_text(request.exit_condition, "exit_condition")
-        if int(request.transition) not in set(Trigger):
+        if int(request.transition) not in set(LifecycleTrigger):
             raise InvalidField(
                 "transition",
                 f"{request.transition} is none; one of "
-                f"{', '.join(t.name for t in Trigger)} is needed",
+                f"{', '.join(t.name for t in LifecycleTrigger)} is needed",
             )
-        transition = Trigger(request.transition)
+        transition = LifecycleTrigger(request.transition)
 
         def decide(context: WriteContext, node_at: NodeAt) -> None:
             proposal, domain, subject = context.proposal, node_at.home.domain, node_at.subject
@@ -68,11 +68,11 @@ class NodeLifecycle(Part):
                 report=ACTUAL_STATE.read(proposal, domain, subject),
             )
             recorded = LIFECYCLE.read(proposal, domain, subject)
-            new_state = transit(recorded, transition_request, proposal.wall_ms)
+            new_state = apply_transition(recorded, transition_request, proposal.wall_ms)
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
             context.write(domain, subject, LIFECYCLE, new_state)
-            if transition is Trigger.BEGIN_EMERGENCY_DECOMMISSION:
+            if transition is LifecycleTrigger.BEGIN_EMERGENCY_DECOMMISSION:
                 self._revoke(context, domain, subject, request.reason)
             if request.HasField("hardware"):
                 spec.hardware.CopyFrom(request.hardware)
@@ -84,7 +84,7 @@ class NodeLifecycle(Part):
         change = change_of(self._replica, request, caller, decide)
         # Replacing the hardware releases the agent's key, like ResetAgentKey. Accepting measurements needs the same
         # role, so skipping the attestation needs it, too.
-        if request.override_attestation or transition is Trigger.REPLACE_HARDWARE:
+        if request.override_attestation or transition is LifecycleTrigger.REPLACE_HARDWARE:
             part = "override_attestation" if request.override_attestation else "REPLACE_HARDWARE"
             action = f"{method_for_request(request)} with {part}"
             self._replica.authorizer.require(Role.DOMAIN_ADMIN, action, caller, change.domain)
@@ -115,7 +115,7 @@ class NodeLifecycle(Part):
         """Revokes a node's certificates, in the same commit as its isolation, if this controller can."""
         if self._replica.credentials is None:
             return
-        key, spec = revocation_of(
+        key, spec = build_node_revocation(
             context.proposal, domain, subject, reason, context.proposal.wall_ms
         )
         if self._state.authority.is_within(key.domain, self._own_domain):
@@ -130,9 +130,9 @@ class NodeLifecycle(Part):
         if self._replica.credentials is None:
             return
         principal, _ = certificate_owner(facts, domain, subject)
-        began_s = began_ms(self._replica.histories.of(subject, LIFECYCLE)) // 1000
+        began_s = decommission_start_ms(self._replica.histories.of(subject, LIFECYCLE)) // 1000
         for issuer in self._replica.state.authority.path_of(domain) or (domain,):
-            entry = self._replica.revocations.in_force(issuer, subject_of_identity(principal))
+            entry = self._replica.revocations.in_force(issuer, identity_subject(principal))
             if entry is not None and (entry.issued_before_s or 0) >= began_s:
                 return
         raise WrongState(

@@ -22,8 +22,13 @@ from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
-from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
-from controller.fleet.lifecycle.stages import Stage, Trigger, legal_from, stage_of
+from controller.fleet.facts import Facts, domains_of, home_of, set_duration, set_time
+from controller.fleet.lifecycle.stages import (
+    LifecycleStage,
+    LifecycleTrigger,
+    allowed_transitions,
+    get_lifecycle_stage,
+)
 from controller.fleet.revisions.history import keys_of as policy_keys
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
@@ -108,9 +113,11 @@ class NodeReads(Part):
             if with_drift:
                 self._explain_waits(node, freshness)
                 self._fill_pending_rollouts(node, freshness.now_ms)
-        transitions = legal_from(stage_of(LIFECYCLE.read(facts, node.domain, subject)))
-        if stage_of(node.lifecycle) is Stage.DEGRADED:
-            transitions = sorted({*transitions, Trigger.RECOVER})
+        transitions = allowed_transitions(
+            get_lifecycle_stage(LIFECYCLE.read(facts, node.domain, subject))
+        )
+        if get_lifecycle_stage(node.lifecycle) is LifecycleStage.DEGRADED:
+            transitions = sorted({*transitions, LifecycleTrigger.RECOVER})
         return node_pb2.GetNodeResponse(
             node=apply_read_mask(request.read_mask, node),
             allowed_transitions=[f"LIFECYCLE_TRANSITION_{each.name}" for each in transitions],
@@ -310,7 +317,7 @@ class NodeQuery(NodeSelection):
             until_ms = synced_ms(summary.unchanged_until_ms, summary.domain, freshness)
             until_ms = freshness.confirmed_ms(summary.domain, until_ms)
             set_time(drift.last_sync_time, until_ms)
-            set_span(drift.stale_by, max(0, freshness.now_ms - until_ms))
+            set_duration(drift.stale_by, max(0, freshness.now_ms - until_ms))
 
 
 class _NodePage:

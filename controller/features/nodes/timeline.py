@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.facts import Facts, some_of, timestamp
-from controller.fleet.lifecycle.updates import format_update, shown_lifecycle
+from controller.fleet.lifecycle.updates import display_lifecycle, format_update
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt
 from federation.events.aspects import (
@@ -131,7 +131,7 @@ def _recorded(node: PastNode, write: Write[Any], field: str) -> TimelineEvent:
 
 def _phase(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
     before, after = (
-        None if recorded is None else shown_lifecycle(recorded, node.value(ACTUAL_STATE))
+        None if recorded is None else display_lifecycle(recorded, node.value(ACTUAL_STATE))
         for node, recorded in ((old, old.value(LIFECYCLE)), (new, new.value(LIFECYCLE)))
     )
     if after is None:

@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
 from controller.features.peers.site import site_of
-from controller.fleet.facts import optional_timestamp, set_span, timestamp
+from controller.fleet.facts import optional_timestamp, set_duration, timestamp
 from controller.replica.replica import Replica
 from controller.replica.retention import effective_retention
 from controller.rpc.scopes import domain_filter
@@ -276,9 +276,9 @@ def _lag(
             version_updates=debt.by_kind.get("version", 0),
         ),
     )
-    set_span(lag.behind, debt.behind_ms)
+    set_duration(lag.behind, debt.behind_ms)
     if debt.estimated_duration_ms is not None:
-        set_span(lag.estimated_duration, debt.estimated_duration_ms)
+        set_duration(lag.estimated_duration, debt.estimated_duration_ms)
         lag.replay_eta.CopyFrom(timestamp(now_ms + debt.estimated_duration_ms))
     return lag
 

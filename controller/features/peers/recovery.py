@@ -66,7 +66,9 @@ class RecoveryReconciler(Reconciler[str]):
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         state, identity = self.state, self.replica.identity
-        self._is_catching_up = recovery.open_record(state, identity.domain) is not None
+        self._is_catching_up = (
+            recovery.unfinished_recovery_record(state, identity.domain) is not None
+        )
         self._log_mode_change()
         if not recovery.has_due_records(state, identity):
             return None
@@ -228,7 +230,7 @@ class MembershipConfirmation(Part):
             for grant in state.keys.grants()
             if grant.first_incarnation > sealed(grant.controller)
         }
-        for each in recovery.controllers_below(state.authority, self._own_domain):
+        for each in recovery.descendant_controllers(state.authority, self._own_domain):
             member = Member(controller=each.controller, domain=each.domain, parent=each.parent)
             if each.domain in state.authority.retired:
                 member.state = controller_pb2.MEMBERSHIP_STATE_RETIRED

@@ -27,7 +27,7 @@ from controller.fleet.desired.change_rules import (
     without_windows,
 )
 from controller.fleet.facts import Facts
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import PolicyHistory, revision_of
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
@@ -243,7 +243,7 @@ class RolloutNodes:
         if not len(rows):
             return Selection(snapshot, rows, rows, rows, rows, [])
         rollout = self.rollout
-        rows = rows[~snapshot.in_stages((Stage.RETIRED,), rows)]
+        rows = rows[~snapshot.in_stages((LifecycleStage.RETIRED,), rows)]
         lead = record_of(self._facts, rollout.run, rollout.run.owner)
         if not rollout.is_counted_in(lead):
             lead.Clear()

@@ -15,7 +15,7 @@ from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import command_subject
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.lifecycle.transitions import takes_desired_state
+from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.jobs import Job
 from controller.fleet.rollouts.strategy import limits_of
 from controller.fleet.twin.node import find_node
@@ -143,5 +143,5 @@ def _is_eligible(facts: Facts, domain: str, start: Start) -> bool:
     return (
         kind.is_rollback
         or not kind.needs_update
-        or takes_desired_state(LIFECYCLE.read(facts, domain, subject))
+        or accepts_desired_state(LIFECYCLE.read(facts, domain, subject))
     )

@@ -18,7 +18,7 @@ from controller.features.rotation import phases
 from controller.features.rotation.status import report_key, request_of
 from controller.features.rotation.stragglers import StragglerSearch
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.revocation.targets import Issued
+from controller.fleet.revocation.targets import CertificateRef
 from controller.fleet.trust import (
     DomainTrust,
     audit_record,
@@ -225,7 +225,9 @@ class RotationReconciler(Reconciler[str]):
         return None if fact == trust.fact else partial(self._publish, before=trust, fact=fact)
 
     def _is_refused(self, trust: DomainTrust, certificate: x509.Certificate) -> bool:
-        issued = Issued(self._domain, fingerprint(certificate), f"{certificate.serial_number:x}")
+        issued = CertificateRef(
+            self._domain, fingerprint(certificate), f"{certificate.serial_number:x}"
+        )
         revoked = self.replica.revocations.find([issued], self._domain, "", 0)
         return revoked is not None or trust.is_withdrawn(certificate)
 

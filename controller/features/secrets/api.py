@@ -10,7 +10,7 @@ from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet import recovery
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.declared_secrets import secrets_in_domain
-from controller.fleet.secret_keys import key_holder_domain, present_key
+from controller.fleet.secret_keys import current_secret_key, key_holder_domain
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.pki.domain_keys import DomainKeys
@@ -51,8 +51,8 @@ class SecretService(Part):
         recovery.require_not_recovering(state, self._replica.identity, "accept new domain secrets")
         holder = key_holder_domain(state, domain)
         if controller and recovery.recovering_since_ms(state, holder) is not None:
-            raise recovery.rejection(controller, "accept new domain secrets")
-        key = present_key(state, domain)
+            raise recovery.recovery_mode_error(controller, "accept new domain secrets")
+        key = current_secret_key(state, domain)
         if key is None:
             self._replica.journal()  # A standby refuses.
             self._reconciler.request()
@@ -77,7 +77,7 @@ class SecretService(Part):
             domain = domain_of(secret.key)
             if readable is not None and domain not in readable:
                 return None
-            present = present_key(self._state, domain)
+            present = current_secret_key(self._state, domain)
             secret.key_replaced = present is None or present.name != secret.key
             if is_held(secret.key):
                 secret.key_lost = False

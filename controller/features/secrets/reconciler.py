@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from controller.fleet.recovery import must_resume
-from controller.fleet.secret_keys import key_names, present_key, published_key, wrapped_key
+from controller.fleet.secret_keys import current_secret_key, key_names, published_key, wrapped_key
 from controller.pki.domain_keys import DomainKeys, new_seed, wrap_key
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -81,7 +81,7 @@ class SecretKeyReconciler(Reconciler[str]):
         replica, entry = self.replica, self._keys.seed_entry
         if replica.keys.store.get(entry) is None:
             await replica.keys.share(replica.journal(), {entry: new_seed()})
-        new, old = self._keys.public(domain), present_key(self.state, domain) or SecretKey()
+        new, old = self._keys.public(domain), current_secret_key(self.state, domain) or SecretKey()
         if replica.credentials is not None:
             message = domain_key_message(new)
             new.key.CopyFrom(confirmed(new.key.public_key, message, replica.credentials.current))
@@ -93,7 +93,7 @@ class SecretKeyReconciler(Reconciler[str]):
 
     def _wrap_for(self, domain: str) -> ReconcileResult:
         """Wraps the next key that a domain's controller lacks. Raises `CertificateRefused` if its own is forged."""
-        tree, recipient = self.state.authority, present_key(self.state, domain)
+        tree, recipient = self.state.authority, current_secret_key(self.state, domain)
         if recipient is None:
             return None
         path, own = tree.path_of(domain) or (), tree.domains_represented_by(self.me)

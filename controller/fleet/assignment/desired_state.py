@@ -29,7 +29,7 @@ from controller.fleet.desired.change_rules import (
 from controller.fleet.desired.effective import policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.facts import Facts
-from controller.fleet.lifecycle.transitions import takes_desired_state
+from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software, why_not_admitted
 from controller.fleet.supply.platforms import platform_of
@@ -212,7 +212,7 @@ class DesiredStates:
         is_managed = corrects_drift or record.pins or record.pending_components
         if not (
             is_managed
-            and takes_desired_state(LIFECYCLE.read(self._facts, node.domain, node.subject))
+            and accepts_desired_state(LIFECYCLE.read(self._facts, node.domain, node.subject))
         ):
             return stepping or None
         if corrects_drift:

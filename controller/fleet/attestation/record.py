@@ -35,7 +35,7 @@ from controller.fleet.attestation.policy import (
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence, Integrity, next_integrity_state
 from controller.fleet.facts import Facts, exists, home_of, some_of
-from controller.fleet.lifecycle.stages import TRANSITIONS, Trigger, stage_of
+from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -180,10 +180,10 @@ def build_quarantine_request(
     # Some firmware writes incorrect boot logs. Moving keys into a TPM must not take such a node out of service.
     if not expected.boot_rules and [finding.register for finding in entry.findings] == [BOOT_LOG]:
         return None
-    if (stage_of(lifecycle), Trigger.QUARANTINE) not in TRANSITIONS:
+    if (get_lifecycle_stage(lifecycle), LifecycleTrigger.QUARANTINE) not in TRANSITIONS:
         return None
     return TransitionRequest(
-        Trigger.QUARANTINE,
+        LifecycleTrigger.QUARANTINE,
         f"attestation failed: {format_findings(entry)}",
         exit_condition=EXIT_CONDITION,
         decided_by=principal,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from controller.fleet.facts import exists, home_of, some_of
-from controller.fleet.node_flags import LIVES_HERE
+from controller.fleet.node_flags import IS_HOME
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.rules.authority import AuthorityTable
 from federation.state.scan import StateScan
@@ -144,7 +144,7 @@ def _resolve_domain(
 def _is_home_domain(scan: StateScan, domain: str, subject: str) -> bool:
     flags = scan.state.table.mark(domain, subject)
     if flags is not None:
-        if not flags & LIVES_HERE:
+        if not flags & IS_HOME:
             return False
         if len(scan.state.domains_of_subject[subject]) == 1:
             return True

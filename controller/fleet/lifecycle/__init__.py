@@ -1,1 +1,1 @@
-"""The lifecycle of a node: its stages, and the allowed transitions. `controller/auth` checks permissions."""
+"""The node lifecycle: its stages and allowed transitions. Permissions are checked in `controller/auth`."""

@@ -5,34 +5,38 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from controller.fleet.lifecycle.stages import Stage, stage_of
+from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import CHECKLIST
 from federation.events.codec import Write
 from souverix.v1 import lifecycle_pb2
 
-#: Stages that a node does not leave any more, except to another of them.
-_LEAVING: Final = frozenset({
-    Stage.DECOMMISSIONING_GRACEFUL, Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED,
+#: Once a node enters this set of stages, it never leaves the set.
+_TERMINAL_STAGES: Final = frozenset({
+    LifecycleStage.DECOMMISSIONING_GRACEFUL, LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED,
 })  # fmt: skip
 
 
 def next_step(
     recorded: lifecycle_pb2.LifecycleState | None,
 ) -> lifecycle_pb2.DecommissionStep | None:
-    """Returns the first open step of a node's checklist, or None if there is none."""
-    if recorded is None or stage_of(recorded) is not Stage.DECOMMISSIONING_GRACEFUL:
+    """Returns the first incomplete step of a node's checklist, or None if there is none."""
+    if (
+        recorded is None
+        or get_lifecycle_stage(recorded) is not LifecycleStage.DECOMMISSIONING_GRACEFUL
+    ):
         return None
     return next((step for step in CHECKLIST if step not in recorded.completed_steps), None)
 
 
-def began_ms(history: Sequence[Write]) -> int:
-    """Returns when the present decommissioning began, in milliseconds since the epoch. `history` has the transitions of
-    the node; each step of the checklist is one.
+def decommission_start_ms(history: Sequence[Write]) -> int:
+    """Returns when a node's decommissioning started, in milliseconds since the epoch.
+
+    `history` lists the node's lifecycle transitions, oldest first, including one for each checklist step.
     """
-    began = 0
+    start_ms = 0
     for write in reversed(history):
-        entered: lifecycle_pb2.LifecycleState = write.body()
-        if stage_of(entered) not in _LEAVING:
+        lifecycle: lifecycle_pb2.LifecycleState = write.body()
+        if get_lifecycle_stage(lifecycle) not in _TERMINAL_STAGES:
             break
-        began = entered.last_transition_time.ToMilliseconds()
-    return began
+        start_ms = lifecycle.last_transition_time.ToMilliseconds()
+    return start_ms

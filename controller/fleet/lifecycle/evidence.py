@@ -1,8 +1,9 @@
-"""Finds the lifecycle transitions that follow from a node's facts without a request: enrollment, activation, and
-changes of health. The table of allowed transitions is in `controller/fleet/lifecycle/stages.py`.
+"""Derives automatic lifecycle transitions (enrollment, activation and health changes) from a node's link and reports.
 
-A fact counts only if it is newer than the present lifecycle state. So facts that an operator already knew do not undo
-the operator's decision, and facts about replaced hardware do not count for the new hardware.
+Evidence is only used if it is newer than the current lifecycle state. Information that an operator already had
+therefore cannot undo the operator's decision, and reports from replaced hardware do not apply to the new hardware.
+
+The transition table is in `controller/fleet/lifecycle/stages.py`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from google.protobuf.message import Message
 
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.facts import Facts, state_of
-from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.clock import ms_to_hlc
@@ -27,65 +28,72 @@ from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 
 M = TypeVar("M", bound=Message)
 
-#: Who makes a lifecycle transition: the controller by evidence, or operators and their programs.
+#: Whether the controller performs a lifecycle transition automatically or leaves it to an operator.
 AUTOMATIC = "automatic"
 BY_OPERATOR = "by-operator"
 
-#: The type of a setting that names one of the two.
+#: The type of a setting that is either `AUTOMATIC` or `BY_OPERATOR`.
 Decider = Annotated[str, one_of(AUTOMATIC, BY_OPERATOR)]
 
-#: Most characters of the node's own text in a reason. The report contains the full text.
+#: Maximum length of node-supplied text in a transition reason. The report contains the full text.
 MAX_REASON_CHARS = 200
 
-#: Modes in which the agent has been admitted.
-ADMITTED: Final[frozenset[int]] = frozenset(
+#: Connectivity modes in which the agent has been admitted.
+ADMITTED_MODES: Final[frozenset[int]] = frozenset(
     {Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED, Mode.RETURNING, Mode.REPLAYING}
 )
 
-#: Modes in which the last report describes the present. A returning node may still replay old reports, and nothing is
-#: known of a node without a link.
-CURRENT: Final[frozenset[int]] = frozenset({Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED})
+#: Connectivity modes in which the last report is current. A returning node may still be replaying old reports, and a
+#: disconnected node's state is unknown.
+CURRENT_REPORT_MODES: Final[frozenset[int]] = frozenset({Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED})
 
-#: Modes in which a node would report a change now.
-LINKED: Final[frozenset[int]] = frozenset({Mode.LIVE, Mode.DELAYED})
+#: Connectivity modes in which a node reports changes as they happen.
+LINKED_MODES: Final[frozenset[int]] = frozenset({Mode.LIVE, Mode.DELAYED})
 
-#: Nodes report only changes. So the last report of a node that has been linked for this long counts as at most this
-#: old. This is the default interval at which agents poll their nodes.
+#: Nodes only report changes, so once a node has been connected for this long, its last report is treated as no older
+#: than this. The value is the agent's default polling interval.
 REPORTED_WITHIN_MS: Final = 300_000
 
-#: Stages that a node can leave by evidence.
+#: Stages that a node can leave automatically.
 AUTOMATIC_STAGES: Final = frozenset(
-    {Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE, Stage.DEGRADED}
+    {
+        LifecycleStage.PROVISIONING,
+        LifecycleStage.ENROLLED,
+        LifecycleStage.ACTIVE,
+        LifecycleStage.DEGRADED,
+    }
 )
 
 _UNHEALTHY: Final = frozenset({node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED})
 
-#: Health with which a node is activated. A node that does not report its health is accepted.
-_ACCEPTABLE: Final = frozenset({node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED})
+#: Health values that allow activation. A node is not required to report its health.
+_ACTIVATION_HEALTH: Final = frozenset(
+    {node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED}
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Automation:
-    """Who makes which transitions, and how long health must last to cause one."""
+    """Which lifecycle transitions are automatic, and how long a health change must last to trigger a transition."""
 
-    #: PROVISIONING to ENROLLED.
+    #: Who moves a node from PROVISIONING to ENROLLED.
     enrollment: Decider = AUTOMATIC
-    #: ENROLLED to ACTIVE.
+    #: Who moves a node from ENROLLED to ACTIVE.
     activation: Decider = AUTOMATIC
-    #: ACTIVE to DEGRADED and back.
+    #: Who moves a node between ACTIVE and DEGRADED.
     health: Decider = AUTOMATIC
-    #: Time for which health must be bad until the node counts as degraded. It is longer than a restart of the node's
-    #: software, and longer than the end of a replay.
+    #: How long a node must be unhealthy before it is marked DEGRADED. Long enough to ride out a software restart or the
+    #: end of a report replay.
     degrade_after_s: float = 30.0
-    #: Time for which health must be good until the node counts as recovered. A node that fails again within this time
-    #: has not recovered.
+    #: How long a degraded node must stay healthy before it returns to ACTIVE.
     recover_after_s: float = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFacts:
-    """The known facts about one node. The stamps are those of the hybrid logical clock. If there is no such fact, its
-    message is empty and its stamp 0.
+class LifecycleEvidence:
+    """A node's lifecycle state, link state and last report, each with its HLC timestamp.
+
+    A missing record is represented by an empty message and timestamp 0.
     """
 
     recorded: lifecycle_pb2.LifecycleState
@@ -95,127 +103,148 @@ class NodeFacts:
     link: connectivity_pb2.LinkState
     link_stamp: int
     report: node_pb2.ActualState
-    #: Later than the report itself, if the node has been linked since (`REPORTED_WITHIN_MS`).
+    #: When the report was last known to be current. Advances while the node stays connected (`REPORTED_WITHIN_MS`).
     report_stamp: int
 
 
-def facts_of(
+def read_lifecycle_evidence(
     facts: Facts,
     domain: str,
     subject: str,
     history: Callable[[str, Aspect], Sequence[Write]],
     now_ms: int,
-) -> NodeFacts | None:
-    """Returns the facts about a node, or None if evidence cannot change its stage. `history` returns the transitions of
-    a subject's aspect, in order.
+) -> LifecycleEvidence | None:
+    """Reads the evidence for a node's automatic transitions, or returns None if its stage has no such transitions.
+
+    Args:
+        facts: The replicated state.
+        domain: The node's domain.
+        subject: The node's subject, "nodes/{id}".
+        history: Returns the past writes to a subject's aspect, oldest first.
+        now_ms: The current time, in milliseconds since the epoch.
     """
     effective_stamp = state_of(facts).effective_stamp
 
-    def recorded(aspect: Aspect, empty: M) -> tuple[M, int]:
+    def read_with_stamp(aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)
         write = facts.winner(key)
         return (write.body(), effective_stamp(key, write)) if write is not None else (empty, 0)
 
-    lifecycle = recorded(LIFECYCLE, lifecycle_pb2.LifecycleState())
-    stage = stage_of(lifecycle[0])
+    lifecycle = read_with_stamp(LIFECYCLE, lifecycle_pb2.LifecycleState())
+    stage = get_lifecycle_stage(lifecycle[0])
     if stage not in AUTOMATIC_STAGES:
         return None
-    link = recorded(LINK_STATE, connectivity_pb2.LinkState())
-    report = recorded(ACTUAL_STATE, node_pb2.ActualState())
-    settled_ms = now_ms - REPORTED_WITHIN_MS
-    if report[1] and link[0].mode in LINKED and link[0].since.ToMilliseconds() <= settled_ms:
-        report = report[0], max(report[1], ms_to_hlc(settled_ms))
+    link = read_with_stamp(LINK_STATE, connectivity_pb2.LinkState())
+    report = read_with_stamp(ACTUAL_STATE, node_pb2.ActualState())
+    cutoff_ms = now_ms - REPORTED_WITHIN_MS
+    if report[1] and link[0].mode in LINKED_MODES and link[0].since.ToMilliseconds() <= cutoff_ms:
+        report = report[0], max(report[1], ms_to_hlc(cutoff_ms))
     if report[1] and link[0].reason == VISIT_COMPLETE:
-        # At the end of a complete visit, the node had nothing else to report.
+        # The scheduled connection completed, so the report was still current when the node disconnected.
         report = report[0], max(report[1], ms_to_hlc(link[0].last_seen_time.ToMilliseconds()))
-    provisioned = [0]
-    if stage is Stage.ENROLLED and report[1]:
+    provisioned_stamps = [0]
+    if stage is LifecycleStage.ENROLLED and report[1]:
         key = Key(domain, subject, LIFECYCLE)
-        provisioned += [
+        provisioned_stamps += [
             effective_stamp(key, write)
             for write in history(subject, LIFECYCLE)
-            if stage_of(write.body()) is Stage.PROVISIONING
+            if get_lifecycle_stage(write.body()) is LifecycleStage.PROVISIONING
         ]
-    return NodeFacts(*lifecycle, max(provisioned), *link, *report)
+    return LifecycleEvidence(*lifecycle, max(provisioned_stamps), *link, *report)
 
 
-def is_stable(recorded: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState) -> bool:
-    """Tells whether evidence cannot change the stage of a node until the node or its link reports something else."""
-    stage = stage_of(recorded)
+def is_stable(lifecycle: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState) -> bool:
+    """Returns whether a node will stay in its stage until its report or link state changes."""
+    stage = get_lifecycle_stage(lifecycle)
     return stage not in AUTOMATIC_STAGES or (
-        stage is Stage.ACTIVE and report.runtime.health not in _UNHEALTHY
+        stage is LifecycleStage.ACTIVE and report.runtime.health not in _UNHEALTHY
     )
 
 
 class PendingTransition(NamedTuple):
-    """A transition that is due if its evidence lasts for `after_s` seconds."""
+    """A transition that becomes due once its condition has lasted for `after_s` seconds."""
 
-    transition: Trigger
+    transition: LifecycleTrigger
     after_s: float
     reason: str
 
 
-def immediate_transitions(facts: NodeFacts, automation: Automation) -> list[TransitionRequest]:
-    """Returns the transitions that are due now, in order: enrollment, activation."""
+def immediate_transitions(
+    evidence: LifecycleEvidence, automation: Automation
+) -> list[TransitionRequest]:
+    """Returns the enrollment and activation transitions that are due now, in that order."""
     requests: list[TransitionRequest] = []
-    stage, link = stage_of(facts.recorded), facts.link
-    provisioned = facts.provisioned_stamp
-    if stage is Stage.PROVISIONING:
-        provisioned = facts.recorded_stamp
-        is_admitted = facts.link_stamp > provisioned and link.mode in ADMITTED
+    stage, link = get_lifecycle_stage(evidence.recorded), evidence.link
+    provisioned_stamp = evidence.provisioned_stamp
+    if stage is LifecycleStage.PROVISIONING:
+        provisioned_stamp = evidence.recorded_stamp
+        is_admitted = evidence.link_stamp > provisioned_stamp and link.mode in ADMITTED_MODES
         if automation.enrollment != AUTOMATIC or not is_admitted:
             return requests
         reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[
             :MAX_REASON_CHARS
         ]
-        requests.append(TransitionRequest(Trigger.ENROLL, f"its agent was admitted: {reason}"))
-        stage = Stage.ENROLLED
+        requests.append(TransitionRequest(LifecycleTrigger.ENROLL, f"agent admitted: {reason}"))
+        stage = LifecycleStage.ENROLLED
     if (
-        stage is Stage.ENROLLED
+        stage is LifecycleStage.ENROLLED
         and automation.activation == AUTOMATIC
-        and has_current_report(facts, provisioned)
-        and facts.report.runtime.health in _ACCEPTABLE
+        and has_current_report(evidence, provisioned_stamp)
+        and evidence.report.runtime.health in _ACTIVATION_HEALTH
     ):
-        versions = (f", {e.name} {e.version}" for e in facts.report.components if e.version)
-        reason = f"health {_format_health(facts)}"
+        versions = (f", {e.name} {e.version}" for e in evidence.report.components if e.version)
+        reason = f"health {_format_health(evidence)}"
         reason += "".join(versions)[:MAX_REASON_CHARS]
-        requests.append(TransitionRequest(Trigger.ACTIVATE, f"its agent reports: {reason}"))
+        requests.append(TransitionRequest(LifecycleTrigger.ACTIVATE, f"agent reported {reason}"))
     return requests
 
 
-def pending_transition(facts: NodeFacts, automation: Automation) -> PendingTransition | None:
-    """Returns the transition that the node's health suggests, or None. Good health only ends a degradation that was
-    caused by health. It does not undo a failed update, or a degradation that an operator declared.
+def pending_transition(
+    evidence: LifecycleEvidence, automation: Automation
+) -> PendingTransition | None:
+    """Returns the transition that the node's health calls for, or None.
+
+    Good health only reverses a degradation that bad health caused, not one caused by a failed update or an operator.
     """
-    if automation.health != AUTOMATIC or not has_current_report(facts, facts.recorded_stamp):
+    if automation.health != AUTOMATIC or not has_current_report(evidence, evidence.recorded_stamp):
         return None
-    recorded, runtime = facts.recorded, facts.report.runtime
-    stage = stage_of(recorded)
-    by_health = (
-        recorded.decided_by.startswith("controller:")
-        and recorded.previous_phase == Stage.ACTIVE.phase
+    lifecycle, runtime = evidence.recorded, evidence.report.runtime
+    stage = get_lifecycle_stage(lifecycle)
+    was_degraded_by_health = (
+        lifecycle.decided_by.startswith("controller:")
+        and lifecycle.previous_phase == LifecycleStage.ACTIVE.phase
     )
-    if stage is Stage.ACTIVE and runtime.health in _UNHEALTHY:
-        transition, after_s = Trigger.DEGRADE, automation.degrade_after_s
-    elif stage is Stage.DEGRADED and runtime.health == node_pb2.RUNTIME_HEALTH_OK and by_health:
-        transition, after_s = Trigger.RECOVER, automation.recover_after_s
+    if stage is LifecycleStage.ACTIVE and runtime.health in _UNHEALTHY:
+        transition, after_s = LifecycleTrigger.DEGRADE, automation.degrade_after_s
+    elif (
+        stage is LifecycleStage.DEGRADED
+        and runtime.health == node_pb2.RUNTIME_HEALTH_OK
+        and was_degraded_by_health
+    ):
+        transition, after_s = LifecycleTrigger.RECOVER, automation.recover_after_s
     else:
         return None
-    reason = f"health {_format_health(facts)} for {after_s:g} s"
+    reason = f"health {_format_health(evidence)} for {after_s:g} s"
     reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
     return PendingTransition(transition, after_s, reason)
 
 
-def has_current_report(facts: NodeFacts, stamp: int) -> bool:
-    """Tells whether there is a report that is newer than `stamp` and describes the present."""
-    return facts.link.mode in CURRENT and facts.report_stamp > stamp
+def has_current_report(evidence: LifecycleEvidence, stamp: int) -> bool:
+    """Returns whether the node has a current report that is newer than the HLC timestamp `stamp`."""
+    return evidence.link.mode in CURRENT_REPORT_MODES and evidence.report_stamp > stamp
 
 
-def counts_later(facts: NodeFacts) -> bool:
-    """Tells whether the last report does not count yet, but will if nothing changes."""
-    is_older = 0 < facts.report_stamp <= facts.recorded_stamp
-    return is_older and facts.link.mode in LINKED and not is_stable(facts.recorded, facts.report)
+def will_report_become_current(evidence: LifecycleEvidence) -> bool:
+    """Returns whether the last report predates the lifecycle state, but will become current if the node stays
+    connected.
+    """
+    is_older = 0 < evidence.report_stamp <= evidence.recorded_stamp
+    return (
+        is_older
+        and evidence.link.mode in LINKED_MODES
+        and not is_stable(evidence.recorded, evidence.report)
+    )
 
 
-def _format_health(facts: NodeFacts) -> str:
-    return enum_field_name(facts.report.runtime, "health") or "not told"
+def _format_health(evidence: LifecycleEvidence) -> str:
+    return enum_field_name(evidence.report.runtime, "health") or "unknown"

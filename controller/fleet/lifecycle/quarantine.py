@@ -1,4 +1,4 @@
-"""Quarantines nodes by the rules of their domain (`QuarantineRules`): for high drift, or for failed health."""
+"""Quarantines nodes with high drift or failed health, according to their domain's `QuarantineRules`."""
 
 from __future__ import annotations
 
@@ -8,56 +8,71 @@ from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
 
-from controller.fleet.lifecycle.evidence import MAX_REASON_CHARS, NodeFacts, has_current_report
-from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
+from controller.fleet.lifecycle.evidence import (
+    MAX_REASON_CHARS,
+    LifecycleEvidence,
+    has_current_report,
+)
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from souverix.v1 import domain_pb2, node_pb2
 
-#: How long a drift score must last if the rules do not say it. A change of policy raises the score of all nodes at
-#: once, and they need time to follow it.
+#: Default grace period for a high drift score. A policy change raises every node's score simultaneously, and the nodes
+#: need time to converge.
 DRIFT_AFTER_S: Final = 3600.0
 
-#: Stages in which the rules apply. In others, somebody works on the node already.
-SERVING: Final = frozenset({Stage.ACTIVE, Stage.DEGRADED})
+#: Stages in which the rules apply. In other stages, the node is not serving or is already being worked on.
+SERVING_STAGES: Final = frozenset({LifecycleStage.ACTIVE, LifecycleStage.DEGRADED})
 
 
 class Breach(enum.Enum):
     """A violation of the quarantine rules."""
 
-    DRIFT_TOO_HIGH = "its drift score is too high"
-    HEALTH_FAILED = "it reports the health FAILED"
+    DRIFT_TOO_HIGH = "the node's drift score is too high"
+    HEALTH_FAILED = "the node reports FAILED health"
 
 
-def tolerated_s(rules: domain_pb2.QuarantineRules, breach: Breach) -> float:
-    """Returns for how long a breach may last. It is infinite if there is no rule about it."""
+def grace_period_s(rules: domain_pb2.QuarantineRules, breach: Breach) -> float:
+    """Returns the grace period for a breach, or infinity if no rule covers it."""
     if breach is Breach.HEALTH_FAILED:
         return _seconds(rules.failed_after) or math.inf
     return (_seconds(rules.drift_after) or DRIFT_AFTER_S) if rules.drift_score else math.inf
 
 
-def quarantine(
-    facts: NodeFacts, rules: domain_pb2.QuarantineRules, breach: Breach, drift_score: float
+def quarantine_for_breach(
+    evidence: LifecycleEvidence,
+    rules: domain_pb2.QuarantineRules,
+    breach: Breach,
+    drift_score: float,
 ) -> TransitionRequest | None:
-    """Returns the transition to quarantine for a breach that was tolerated for long enough, or None if the facts do not
-    show the breach. Reports older than an operator's decision, such as a release, are ignored.
+    """Builds the request to quarantine a node whose grace period has passed, or returns None if the breach has ended.
+
+    Args:
+        evidence: The node's lifecycle state and last report. A report that predates an operator's decision, such as a
+            release from quarantine, is ignored.
+        rules: The domain's quarantine rules.
+        breach: The rule violation whose grace period has passed.
+        drift_score: The node's current drift score.
     """
-    recorded, runtime = facts.recorded, facts.report.runtime
-    by_controller = recorded.decided_by.startswith("controller:")
-    if stage_of(recorded) not in SERVING or not has_current_report(
-        facts, 0 if by_controller else facts.recorded_stamp
+    lifecycle, runtime = evidence.recorded, evidence.report.runtime
+    by_controller = lifecycle.decided_by.startswith("controller:")
+    if get_lifecycle_stage(lifecycle) not in SERVING_STAGES or not has_current_report(
+        evidence, 0 if by_controller else evidence.recorded_stamp
     ):
         return None
-    duration_text = f"for {tolerated_s(rules, breach):g} s"
+    duration_text = f"for {grace_period_s(rules, breach):g} s"
     if breach is Breach.HEALTH_FAILED and runtime.health == node_pb2.RUNTIME_HEALTH_FAILED:
         reason = f"health FAILED {duration_text}"
         reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
-        return TransitionRequest(Trigger.QUARANTINE, reason, exit_condition="its health is OK")
+        return TransitionRequest(
+            LifecycleTrigger.QUARANTINE, reason, exit_condition="the node's health is OK"
+        )
     if breach is Breach.DRIFT_TOO_HIGH and 0 < rules.drift_score <= drift_score:
         reason = f"drift score {rules.drift_score} or more {duration_text}, now {drift_score:g}"
-        exit_condition = f"its drift score is below {rules.drift_score}"
-        return TransitionRequest(Trigger.QUARANTINE, reason, exit_condition=exit_condition)
+        exit_condition = f"the node's drift score is below {rules.drift_score}"
+        return TransitionRequest(LifecycleTrigger.QUARANTINE, reason, exit_condition=exit_condition)
     return None
 
 
-def _seconds(span: Duration) -> float:
-    return span.seconds + span.nanos / 1e9
+def _seconds(duration: Duration) -> float:
+    return duration.seconds + duration.nanos / 1e9

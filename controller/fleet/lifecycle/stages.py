@@ -1,8 +1,7 @@
-"""The state machine for the lifecycle of a node: its stages and the transitions between them.
+"""The node lifecycle state machine.
 
-A stage is a phase, or a state within a phase where the requirements distinguish several (scheduled and unscheduled
-maintenance, graceful and emergency decommissioning). Connectivity is separate: see
-`controller/fleet/connectivity/spectrum.py`.
+A stage is either a phase or a substate of a phase, such as scheduled versus unscheduled maintenance, or graceful versus
+emergency decommissioning. Connectivity is tracked separately, in `controller/fleet/connectivity/spectrum.py`.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ from souverix.state_machine import Transition, Transitions
 from souverix.v1 import lifecycle_pb2
 
 
-class Stage(enum.Enum):
-    """The stage of a node. The value is the phase and the state within it ("" if the phase has only one)."""
+class LifecycleStage(enum.Enum):
+    """A node's lifecycle stage. Each value is a (phase, substate) pair, with "" for a phase that has no substates."""
 
     PROVISIONING = ("PROVISIONING", "")
     ENROLLED = ("ENROLLED", "")
@@ -31,18 +30,18 @@ class Stage(enum.Enum):
 
     @property
     def phase(self) -> lifecycle_pb2.LifecyclePhase:
-        """The phase as used in messages."""
+        """The phase as a protobuf enum value."""
         number = lifecycle_pb2.LifecyclePhase.Value(f"LIFECYCLE_PHASE_{self.value[0]}")
         return cast(lifecycle_pb2.LifecyclePhase, number)
 
     @property
     def state(self) -> str:
-        """The state within the phase; empty if the phase has only one."""
+        """The substate, or an empty string if the phase has no substates."""
         return self.value[1]
 
 
-class Trigger(enum.IntEnum):
-    """What moves a node through its lifecycle. The numbers are those of the protocol (`LifecycleTransition`)."""
+class LifecycleTrigger(enum.IntEnum):
+    """The events that move a node through its lifecycle. Values match `LifecycleTransition` in the API."""
 
     ENROLL = 1
     ACTIVATE = 2
@@ -63,31 +62,31 @@ class Trigger(enum.IntEnum):
     REPLACE_HARDWARE = 17
 
 
-_S, _T = Stage, Trigger
+_S, _T = LifecycleStage, LifecycleTrigger
 
 MAINTENANCE: Final = (_S.MAINTENANCE_SCHEDULED, _S.MAINTENANCE_UNSCHEDULED)
 
-#: Stages in which a node is isolated: it accepts only commands that read.
+#: Stages in which a node is isolated and accepts only read-only commands.
 ISOLATED: Final = frozenset({_S.QUARANTINED, _S.DECOMMISSIONING_EMERGENCY, _S.RETIRED})
 
-#: Stages in which a node changes only by command: it is isolated, or people work on it.
+#: Stages in which a node is changed only by explicit commands, because it is isolated or being worked on.
 COMMAND_ONLY_STAGES: Final = frozenset({*ISOLATED, *MAINTENANCE, _S.DECOMMISSIONING_GRACEFUL})
 
-#: All transitions. A transition that has no entry for a stage is refused.
-TRANSITIONS: Final[Transitions[Stage, Trigger]] = {
+#: The transition table. Unlisted combinations are rejected.
+TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
     (_S.PROVISIONING, _T.ENROLL): Transition(_S.ENROLLED, "enrollment is complete"),
-    (_S.ENROLLED, _T.ACTIVATE): Transition(_S.ACTIVE, "it goes into service"),
+    (_S.ENROLLED, _T.ACTIVATE): Transition(_S.ACTIVE, "the node enters service"),
     (_S.ACTIVE, _T.BEGIN_UPDATE): Transition(_S.UPDATE, "an update is initiated"),
     (_S.UPDATE, _T.COMPLETE_UPDATE): Transition(_S.ACTIVE, "the update is complete"),
     (_S.UPDATE, _T.FAIL_UPDATE): Transition(
-        _S.DEGRADED, "the update failed, and the node serves on"
+        _S.DEGRADED, "the update failed, but the node is still serving"
     ),
-    (_S.ACTIVE, _T.DEGRADE): Transition(
-        _S.DEGRADED, "its health has become worse than it should be"
-    ),
-    (_S.DEGRADED, _T.RECOVER): Transition(_S.ACTIVE, "it works as it should again"),
+    (_S.ACTIVE, _T.DEGRADE): Transition(_S.DEGRADED, "the node has become unhealthy"),
+    (_S.DEGRADED, _T.RECOVER): Transition(_S.ACTIVE, "the node is healthy again"),
     **{
-        (stage, transition): Transition(to, "it is taken out for work on it, until a stated time")
+        (stage, transition): Transition(
+            to, "the node is taken out of service for maintenance until a set time"
+        )
         for stage in (_S.ACTIVE, _S.DEGRADED)
         for transition, to in (
             (_T.ENTER_MAINTENANCE, _S.MAINTENANCE_SCHEDULED),
@@ -96,13 +95,13 @@ TRANSITIONS: Final[Transitions[Stage, Trigger]] = {
     },
     **{
         (stage, _T.LEAVE_MAINTENANCE): Transition(
-            _S.ACTIVE, "the work is done, or its time is over"
+            _S.ACTIVE, "the maintenance has finished or expired"
         )
         for stage in MAINTENANCE
     },
     **{
         (stage, _T.QUARANTINE): Transition(
-            _S.QUARANTINED, "it cannot be trusted or has failed badly"
+            _S.QUARANTINED, "the node is untrusted or has a serious failure"
         )
         for stage in (_S.PROVISIONING, _S.ENROLLED, _S.ACTIVE, _S.DEGRADED, _S.UPDATE, *MAINTENANCE)
     },
@@ -111,7 +110,7 @@ TRANSITIONS: Final[Transitions[Stage, Trigger]] = {
     ),
     **{
         (stage, _T.BEGIN_DECOMMISSION): Transition(
-            _S.DECOMMISSIONING_GRACEFUL, "it is taken out of service in order"
+            _S.DECOMMISSIONING_GRACEFUL, "the node is gracefully removed from service"
         )
         for stage in (
             _S.PROVISIONING,
@@ -124,47 +123,56 @@ TRANSITIONS: Final[Transitions[Stage, Trigger]] = {
     },
     **{
         (stage, _T.BEGIN_EMERGENCY_DECOMMISSION): Transition(
-            _S.DECOMMISSIONING_EMERGENCY, "it is isolated now; order comes later"
+            _S.DECOMMISSIONING_EMERGENCY, "the node is isolated immediately and cleaned up later"
         )
         for stage in _S
         if stage not in (_S.DECOMMISSIONING_EMERGENCY, _S.RETIRED)
     },
     (_S.DECOMMISSIONING_GRACEFUL, _T.CONFIRM_DECOMMISSION_STEP): Transition(
-        _S.DECOMMISSIONING_GRACEFUL, "a step of the checklist is done"
+        _S.DECOMMISSIONING_GRACEFUL, "a checklist step is complete"
     ),
-    (_S.DECOMMISSIONING_GRACEFUL, _T.RETIRE): Transition(_S.RETIRED, "the whole checklist is done"),
+    (_S.DECOMMISSIONING_GRACEFUL, _T.RETIRE): Transition(
+        _S.RETIRED, "all checklist steps are complete"
+    ),
     **{
-        (stage, _T.CONFIRM_DECOMMISSION_STEP): Transition(stage, "its keys and data are deleted")
+        (stage, _T.CONFIRM_DECOMMISSION_STEP): Transition(
+            stage, "the node's keys and data have been wiped"
+        )
         for stage in (_S.DECOMMISSIONING_EMERGENCY, _S.RETIRED)
     },
     (_S.DECOMMISSIONING_EMERGENCY, _T.RETIRE): Transition(
-        _S.RETIRED, "isolated already; nothing is owed"
+        _S.RETIRED, "the node is already isolated, so no checklist applies"
     ),
     **{
         (stage, _T.REPLACE_HARDWARE): Transition(
-            _S.PROVISIONING, "other hardware must be provisioned and enrolled anew; the twin stays"
+            _S.PROVISIONING,
+            "the new hardware must be provisioned and enrolled; the digital twin is preserved",
         )
         for stage in (_S.PROVISIONING, _S.ENROLLED, _S.QUARANTINED, *MAINTENANCE)
     },
 }
 
 
-#: The stages by phase and state. A phase without a state stands for its first stage.
+#: Stages by (phase, substate). An empty substate maps to the phase's first stage.
 _STAGES: Final = {
-    (stage.phase, state): stage for stage in reversed(Stage) for state in ("", stage.state)
+    (stage.phase, state): stage for stage in reversed(LifecycleStage) for state in ("", stage.state)
 }
 
 
-def stage_of(recorded: lifecycle_pb2.LifecycleState | None) -> Stage:
-    """Returns the stage of a recorded state. A node without a recorded state is in PROVISIONING. If this version does
-    not know the state, the first stage of its phase counts. If it does not know the phase, QUARANTINED counts.
+def get_lifecycle_stage(recorded: lifecycle_pb2.LifecycleState | None) -> LifecycleStage:
+    """Returns the stage for a recorded lifecycle state.
+
+    A missing record maps to PROVISIONING, an unknown substate to its phase's first stage, and an unknown phase to
+    QUARANTINED.
     """
     if recorded is None or not recorded.phase:
-        return Stage.PROVISIONING
+        return LifecycleStage.PROVISIONING
     phase = recorded.phase
-    return _STAGES.get((phase, recorded.state)) or _STAGES.get((phase, ""), Stage.QUARANTINED)
+    return _STAGES.get((phase, recorded.state)) or _STAGES.get(
+        (phase, ""), LifecycleStage.QUARANTINED
+    )
 
 
-def legal_from(stage: Stage) -> list[Trigger]:
+def allowed_transitions(stage: LifecycleStage) -> list[LifecycleTrigger]:
     """Returns the transitions that are allowed from a stage."""
-    return [transition for transition in Trigger if (stage, transition) in TRANSITIONS]
+    return [transition for transition in LifecycleTrigger if (stage, transition) in TRANSITIONS]

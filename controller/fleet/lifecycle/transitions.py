@@ -1,5 +1,6 @@
-"""Checks a requested lifecycle transition of a node and returns the new state. The table of stages is in
-`controller/fleet/lifecycle/stages.py`.
+"""Validates a requested lifecycle transition and computes the node's new state.
+
+The transition table is in `controller/fleet/lifecycle/stages.py`.
 """
 
 from __future__ import annotations
@@ -13,28 +14,28 @@ from controller.fleet.lifecycle.stages import (
     ISOLATED,
     MAINTENANCE,
     TRANSITIONS,
-    Stage,
-    Trigger,
-    legal_from,
-    stage_of,
+    LifecycleStage,
+    LifecycleTrigger,
+    allowed_transitions,
+    get_lifecycle_stage,
 )
-from controller.fleet.lifecycle.updates import failed_updates, shown_lifecycle
+from controller.fleet.lifecycle.updates import display_lifecycle, failed_updates
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import lifecycle_pb2, node_pb2, supply_chain_pb2
 
-_T = Trigger
+_T = LifecycleTrigger
 
-#: Longest maintenance. A node that is away for longer should be in another lifecycle phase.
+#: Maximum maintenance duration. A node that is out of service for longer belongs in a different lifecycle phase.
 MAX_MAINTENANCE_S = 90 * 24 * 3600
 
-#: Transitions that require a reason, because others read it when they decide what to do next.
+#: Transitions that require a reason, because other operators rely on it to decide what to do next.
 NEEDS_REASON: Final = frozenset({
     _T.QUARANTINE, _T.RELEASE_FROM_QUARANTINE, _T.BEGIN_DECOMMISSION,
     _T.BEGIN_EMERGENCY_DECOMMISSION,
 })  # fmt: skip
 
-#: The detail that a transition needs. The others need none.
-_DETAIL: Final = {
+#: The extra request field that each transition requires. Unlisted transitions take none.
+_REQUIRED_FIELDS: Final = {
     _T.ENTER_MAINTENANCE: "expire_time",
     _T.ENTER_UNSCHEDULED_MAINTENANCE: "expire_time",
     _T.QUARANTINE: "exit_condition",
@@ -42,7 +43,7 @@ _DETAIL: Final = {
     _T.REPLACE_HARDWARE: "hardware",
 }
 
-#: The checklist of a graceful decommissioning, from the requirements, in the usual order.
+#: The graceful decommissioning checklist, in the usual order.
 CHECKLIST: Final[tuple[lifecycle_pb2.DecommissionStep, ...]] = (
     lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED,
     lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED,
@@ -52,10 +53,10 @@ CHECKLIST: Final[tuple[lifecycle_pb2.DecommissionStep, ...]] = (
 
 _WIPED: Final = lifecycle_pb2.DECOMMISSION_STEP_WIPED
 
-#: Actions that an isolated node still accepts. They read, and change nothing.
+#: The read-only command actions that an isolated node still accepts.
 ALLOWED_IN_ISOLATION: Final = frozenset({"ping", "refresh_inventory"})
 
-#: Transitions that end a quarantine. After a replacement of its hardware, a node must be enrolled and activated again.
+#: Transitions that end a quarantine. After a hardware replacement, the node must be enrolled and activated again.
 _ENDS_QUARANTINE: Final = frozenset({_T.RELEASE_FROM_QUARANTINE, _T.REPLACE_HARDWARE})
 
 
@@ -63,46 +64,55 @@ _ENDS_QUARANTINE: Final = frozenset({_T.RELEASE_FROM_QUARANTINE, _T.REPLACE_HARD
 class TransitionRequest:
     """A requested transition."""
 
-    transition: Trigger
+    transition: LifecycleTrigger
     reason: str = ""
     expire_ms: int | None = None
     exit_condition: str = ""
     step: lifecycle_pb2.DecommissionStep = lifecycle_pb2.DECOMMISSION_STEP_UNSPECIFIED
     hardware: supply_chain_pb2.HardwareIdentity | None = None
     decided_by: str = ""
-    #: The node's present hardware.
+    #: The node's current hardware.
     old_hardware: supply_chain_pb2.HardwareIdentity | None = field(default=None)
-    #: For a quarantine: a successful attestation is required to end it.
+    #: For QUARANTINE: whether the node must pass attestation before it can be released.
     requires_attestation: bool = False
-    #: For transitions that end a quarantine: when the node was last verified, if that is still valid, and whether the
-    #: caller skips this requirement.
+    #: For transitions that end a quarantine: the time of the node's last verification, if still valid, and whether the
+    #: caller overrides the attestation requirement.
     verified_ms: int | None = None
     overrides_attestation: bool = False
-    #: For a recovery: the node's last report, whose failed updates it accepts.
+    #: For RECOVER: the node's last report. Recovering acknowledges the failed updates in this report.
     report: node_pb2.ActualState | None = None
 
 
-def transit(
+def apply_transition(
     recorded: lifecycle_pb2.LifecycleState | None, request: TransitionRequest, now_ms: int
 ) -> lifecycle_pb2.LifecycleState:
-    """Returns the state after a transition. Raises `InvalidWrite` if a field is missing or not allowed, and
-    `WrongState` if the transition is not possible now.
+    """Applies a transition and returns the new lifecycle state.
+
+    Raises:
+        InvalidWrite: If a request field is missing or not allowed.
+        WrongState: If the node's current state does not allow the transition.
     """
-    _check_details(request, now_ms)
-    accepted = {} if recorded is None else dict(recorded.accepted_failures)
+    _validate_request(request, now_ms)
+    accepted_failures = {} if recorded is None else dict(recorded.accepted_failures)
     if request.transition is _T.RECOVER and recorded is not None and request.report is not None:
-        accepted = {name: each.start_time for name, each in failed_updates(request.report).items()}
-        shown = shown_lifecycle(recorded, request.report)
-        recorded = shown if stage_of(shown) is Stage.DEGRADED else recorded
-    before = stage_of(recorded)
-    transition = TRANSITIONS.get((before, request.transition))
+        accepted_failures = {
+            name: update.start_time for name, update in failed_updates(request.report).items()
+        }
+        displayed_state = display_lifecycle(recorded, request.report)
+        recorded = (
+            displayed_state
+            if get_lifecycle_stage(displayed_state) is LifecycleStage.DEGRADED
+            else recorded
+        )
+    old_stage = get_lifecycle_stage(recorded)
+    transition = TRANSITIONS.get((old_stage, request.transition))
     if transition is None:
-        legal = ", ".join(t.name for t in legal_from(before)) or "none"
+        allowed_names = ", ".join(t.name for t in allowed_transitions(old_stage)) or "none"
         raise WrongState(
-            f"{request.transition.name} does not lead on from {before.name}; legal there: {legal}",
-            phase=before.value[0],
-            state=before.name,
-            legal=legal,
+            f"{request.transition.name} is not allowed from {old_stage.name}; allowed transitions: {allowed_names}",
+            phase=old_stage.value[0],
+            state=old_stage.name,
+            legal=allowed_names,
         )
     if request.transition in _ENDS_QUARANTINE:
         _check_attested(recorded, request)
@@ -112,7 +122,7 @@ def transit(
         last_transition_time=timestamp(now_ms),
         reason=request.reason,
         decided_by=request.decided_by,
-        accepted_failures=accepted,
+        accepted_failures=accepted_failures,
     )
     if recorded is not None:
         new_state.previous_phase = recorded.phase
@@ -123,40 +133,43 @@ def transit(
     new_state.requires_attestation = request.requires_attestation
     if request.transition is _T.REPLACE_HARDWARE and request.old_hardware is not None:
         new_state.replaced_hardware.CopyFrom(request.old_hardware)
-    if recorded is not None and before is Stage.DECOMMISSIONING_GRACEFUL:
+    if recorded is not None and old_stage is LifecycleStage.DECOMMISSIONING_GRACEFUL:
         _advance_checklist(new_state, recorded, request)
-    if recorded is not None and before in (Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED):
-        _note_wipe(new_state, recorded, request)
-    elif transition.to is Stage.DECOMMISSIONING_EMERGENCY:
+    if recorded is not None and old_stage in (
+        LifecycleStage.DECOMMISSIONING_EMERGENCY,
+        LifecycleStage.RETIRED,
+    ):
+        _track_wipe(new_state, recorded, request)
+    elif transition.to is LifecycleStage.DECOMMISSIONING_EMERGENCY:
         new_state.wipe_not_confirmed = True
     return new_state
 
 
-def expired(
+def end_expired_maintenance(
     recorded: lifecycle_pb2.LifecycleState | None, now_ms: int
 ) -> lifecycle_pb2.LifecycleState | None:
-    """Returns the state after a maintenance that has expired; None if the node is in no such maintenance."""
-    if recorded is None or stage_of(recorded) not in MAINTENANCE:
+    """Returns the new lifecycle state if the node's maintenance has expired, otherwise None."""
+    if recorded is None or get_lifecycle_stage(recorded) not in MAINTENANCE:
         return None
     if not recorded.HasField("expire_time") or now_ms < recorded.expire_time.ToMilliseconds():
         return None
-    reason = "maintenance expired: nobody ended or extended it"
-    return transit(recorded, TransitionRequest(_T.LEAVE_MAINTENANCE, reason), now_ms)
+    reason = "maintenance expired without being completed or extended"
+    return apply_transition(recorded, TransitionRequest(_T.LEAVE_MAINTENANCE, reason), now_ms)
 
 
-def takes_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) -> bool:
-    """Tells whether a new command may be sent to a node. `action` is the name of the kind of action."""
-    return stage_of(recorded) not in ISOLATED or action in ALLOWED_IN_ISOLATION
+def accepts_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) -> bool:
+    """Returns whether a node's stage allows a new command of type `action`, such as "ping"."""
+    return get_lifecycle_stage(recorded) not in ISOLATED or action in ALLOWED_IN_ISOLATION
 
 
-def takes_desired_state(recorded: lifecycle_pb2.LifecycleState | None) -> bool:
-    """Tells whether a node may change by itself to what is desired, without a command."""
-    return stage_of(recorded) not in COMMAND_ONLY_STAGES
+def accepts_desired_state(recorded: lifecycle_pb2.LifecycleState | None) -> bool:
+    """Returns whether a node's stage allows it to converge on its desired state automatically."""
+    return get_lifecycle_stage(recorded) not in COMMAND_ONLY_STAGES
 
 
-def _check_details(request: TransitionRequest, now_ms: int) -> None:
+def _validate_request(request: TransitionRequest, now_ms: int) -> None:
     if not request.reason and request.transition in NEEDS_REASON:
-        raise InvalidWrite(f"{request.transition.name} needs a reason", field="reason")
+        raise InvalidWrite(f"{request.transition.name} requires a reason", field="reason")
     details = {
         "expire_time": request.expire_ms is not None,
         "exit_condition": bool(request.exit_condition),
@@ -164,25 +177,25 @@ def _check_details(request: TransitionRequest, now_ms: int) -> None:
         "hardware": request.hardware is not None,
     }
     for name, is_given in details.items():
-        is_needed = name == _DETAIL.get(request.transition)
+        is_needed = name == _REQUIRED_FIELDS.get(request.transition)
         if is_needed != is_given:
-            text = f"needs {name}" if is_needed else f"takes no {name}; leave it out"
+            text = f"requires {name}" if is_needed else f"does not accept {name}"
             raise InvalidWrite(f"{request.transition.name} {text}", field=name)
     if request.overrides_attestation and request.transition not in _ENDS_QUARANTINE:
         raise InvalidWrite(
-            f"{request.transition.name} takes no override_attestation; leave it out",
+            f"{request.transition.name} does not accept override_attestation",
             field="override_attestation",
         )
     if request.overrides_attestation and not request.reason:
-        raise InvalidWrite("override_attestation needs a reason", field="reason")
+        raise InvalidWrite("override_attestation requires a reason", field="reason")
     if request.step and request.step not in (*CHECKLIST, _WIPED):
-        raise InvalidWrite(f"step {request.step} is none of the checklist", field="step")
+        raise InvalidWrite(f"unknown decommissioning step {request.step}", field="step")
     if request.expire_ms is None:
         return
     if not now_ms < request.expire_ms <= now_ms + MAX_MAINTENANCE_S * 1000:
         days = MAX_MAINTENANCE_S // 86_400
         raise InvalidWrite(
-            f"expire_time must be ahead, by at most {days} days", field="expire_time"
+            f"expire_time must be in the future and within {days} days", field="expire_time"
         )
 
 
@@ -195,9 +208,9 @@ def _check_attested(
     since_ms = recorded.last_transition_time.ToMilliseconds()
     if request.verified_ms is None or request.verified_ms <= since_ms:
         raise WrongState(
-            "its attestation failed, and it was not verified since: put right what is wrong, have it attest with "
-            "'souverixctl create attestation NODE --wait', and release it then; or override that "
-            "(override_attestation) with a reason",
+            "the node failed attestation and has not been verified since; fix the cause and run "
+            "'souverixctl create attestation NODE --wait' before releasing it, or set "
+            "override_attestation with a reason",
             phase="QUARANTINED",
             state="",
             missing="attestation",
@@ -209,38 +222,44 @@ def _advance_checklist(
     recorded: lifecycle_pb2.LifecycleState,
     request: TransitionRequest,
 ) -> None:
-    """Copies the completed steps and adds the new one. Raises `WrongState` if a step is confirmed twice, or if a node
-    is retired before all steps are completed.
+    """Carries the completed checklist steps over to `new_state` and adds the requested step.
+
+    Raises:
+        WrongState: If the step is not on the checklist or is already confirmed, or if the node is retired with steps
+            remaining.
     """
     completed = list(recorded.completed_steps)
-    names = lifecycle_pb2.DecommissionStep
+    step_enum = lifecycle_pb2.DecommissionStep
     if request.step:
         if request.step == _WIPED:
-            raise WrongState("only a node that is decommissioned in an emergency wipes itself")
+            raise WrongState("a wipe can only be confirmed after an emergency decommissioning")
         if request.step in completed:
             raise WrongState(
-                f"{names.Name(request.step)} is confirmed already", step=names.Name(request.step)
+                f"{step_enum.Name(request.step)} is already confirmed",
+                step=step_enum.Name(request.step),
             )
         completed.append(request.step)
-    open_steps = [names.Name(step) for step in CHECKLIST if step not in completed]
-    if request.transition is _T.RETIRE and open_steps:
+    remaining_steps = [step_enum.Name(step) for step in CHECKLIST if step not in completed]
+    if request.transition is _T.RETIRE and remaining_steps:
         raise WrongState(
-            f"steps are left before it may be retired: {', '.join(open_steps)}; confirm them with "
-            "CONFIRM_DECOMMISSION_STEP",
+            f"cannot retire the node while decommissioning steps remain: {', '.join(remaining_steps)}; "
+            "confirm them with CONFIRM_DECOMMISSION_STEP",
             phase="DECOMMISSIONING",
-            state=Stage.DECOMMISSIONING_GRACEFUL.name,
-            missing=",".join(open_steps),
+            state=LifecycleStage.DECOMMISSIONING_GRACEFUL.name,
+            missing=",".join(remaining_steps),
         )
     new_state.completed_steps.extend(completed)
 
 
-def _note_wipe(
+def _track_wipe(
     new_state: lifecycle_pb2.LifecycleState,
     recorded: lifecycle_pb2.LifecycleState,
     request: TransitionRequest,
 ) -> None:
-    """Keeps whether a node must still wipe itself, until this is confirmed. Raises `WrongState` if another step is
-    confirmed, or if no wipe is pending.
+    """Carries the pending wipe flag over to `new_state`, and clears the flag if the request confirms the wipe.
+
+    Raises:
+        WrongState: If the request confirms a different step, or no wipe is pending.
     """
     new_state.completed_steps.extend(recorded.completed_steps)
     new_state.wipe_not_confirmed = recorded.wipe_not_confirmed
@@ -248,8 +267,8 @@ def _note_wipe(
         return
     if request.step != _WIPED or not recorded.wipe_not_confirmed:
         raise WrongState(
-            "after an emergency, only DECOMMISSION_STEP_WIPED is confirmed, once; the checklist is for a graceful "
-            "decommissioning"
+            "after an emergency decommissioning, only DECOMMISSION_STEP_WIPED can be confirmed, and "
+            "only once; the other steps apply to graceful decommissioning"
         )
     new_state.completed_steps.append(_WIPED)
     new_state.wipe_not_confirmed = False

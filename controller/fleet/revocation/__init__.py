@@ -1,1 +1,3 @@
-"""Revocation of certificates: how they are named, which are in force, and who still uses a revoked one."""
+"""Certificate revocation: revocation targets, the index of active revocations, and callers with revoked
+certificates.
+"""

@@ -1,7 +1,8 @@
-"""The index of revocations in force, and the callers that still use a revoked certificate.
+"""The index of active revocations, and tracking of callers that still present a revoked certificate.
 
-A revocation cannot be undone or weakened. Its key keeps every value ever written, and the latest time and the longest
-duration count. Enforcement must never depend on the winning value alone, because a compromised zone can write that.
+A revocation cannot be undone or weakened. Its key retains every value ever written, and the latest cutoff and latest
+expiry apply. Enforcement must never depend on the winning value alone, because a compromised zone could write that
+value.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from controller.fleet.facts import Facts, effective_ms
 from controller.fleet.revocation.targets import (
     COLLECTION,
     MAX_AHEAD_MS,
-    Issued,
-    fingerprint_in,
-    is_subject,
-    subject_of_fingerprint,
-    subject_of_identity,
+    CertificateRef,
+    fingerprint_subject,
+    identity_subject,
+    is_revocation_subject,
+    parse_fingerprint_subject,
 )
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.errors import InvalidWrite
@@ -31,27 +32,27 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import revocation_pb2
 
-#: Maximum number of revocations in force in one domain. If more certificates are compromised, replace the domain's
-#: certificate authority, which ends all of them.
-MAX_IN_FORCE = 10_000
+#: Maximum number of active revocations per domain. If more certificates are compromised, rotate the domain's CA
+#: instead, which invalidates them all.
+MAX_ACTIVE_REVOCATIONS = 10_000
 
 
-class Entry(NamedTuple):
-    """One revocation."""
+class RevocationEntry(NamedTuple):
+    """A revocation, merged from all values written to its key."""
 
     domain: str
     subject: str
-    #: Certificates issued before this time, and their renewals, are revoked. In seconds since the epoch. None: only the
-    #: certificate named by the subject, and its renewals.
+    #: Certificates issued before this time (seconds since the epoch) are revoked, along with their renewals. None if
+    #: the revocation targets a single certificate and its renewals.
     issued_before_s: int | None
-    #: When the revocation ends. None: never.
+    #: When the revocation expires, or None if it is permanent.
     expire_ms: int | None
-    #: When and by whom it was made, and why. Taken from the winning value.
+    #: The time, author and reason of the revocation, taken from the winning value.
     revoke_ms: int
     by: str
     reason: str
-    #: Every principal that a value names as the certificate's owner, with the latest time of such a value. Empty:
-    #: unknown, or the subject already names the owner.
+    #: The latest revocation time for each principal recorded as the certificate's owner. Empty if the owner is unknown
+    #: or is part of the subject.
     revoke_ms_by_owner: Mapping[str, int]
 
     @property
@@ -60,23 +61,25 @@ class Entry(NamedTuple):
         return self.domain, self.subject
 
 
-def read_entry(facts: Facts, domain: str, subject: str) -> Entry | None:
+def read_revocation(facts: Facts, domain: str, subject: str) -> RevocationEntry | None:
     """Returns the revocation of a subject, or None if there is none."""
     key = Key(domain, subject, REVOCATION)
     winner = facts.winner(key)
-    if winner is None or not is_subject(subject):
+    if winner is None or not is_revocation_subject(subject):
         return None
-    specs: list[revocation_pb2.RevocationSpec] = [each.body() for each in facts.siblings(key)]
-    times = [_issued_before_s(facts, key, each) for each in facts.siblings(key)]
-    by_identity = subject.startswith(f"{COLLECTION}/identity-")
-    ends = [each.expire_time.ToMilliseconds() for each in specs if each.HasField("expire_time")]
+    specs: list[revocation_pb2.RevocationSpec] = [write.body() for write in facts.siblings(key)]
+    cutoffs_s = [_issued_before_s(facts, key, write) for write in facts.siblings(key)]
+    is_identity = subject.startswith(f"{COLLECTION}/identity-")
+    expiries_ms = [
+        value.expire_time.ToMilliseconds() for value in specs if value.HasField("expire_time")
+    ]
     spec: revocation_pb2.RevocationSpec = winner.body()
-    owners = sorted((each.revoke_time.ToMilliseconds(), each.principal) for each in specs)
-    return Entry(
+    owners = sorted((value.revoke_time.ToMilliseconds(), value.principal) for value in specs)
+    return RevocationEntry(
         domain,
         subject,
-        max(times, default=0) if by_identity else None,
-        max(ends) if len(ends) == len(specs) else None,
+        max(cutoffs_s, default=0) if is_identity else None,
+        max(expiries_ms) if len(expiries_ms) == len(specs) else None,
         spec.revoke_time.ToMilliseconds(),
         winner.principal,
         spec.reason,
@@ -85,35 +88,38 @@ def read_entry(facts: Facts, domain: str, subject: str) -> Entry | None:
 
 
 def _issued_before_s(facts: Facts, key: Key, write: Write) -> int:
-    """Returns the time before which an identity's certificates are revoked, in seconds since the epoch. 0: no identity.
-    If the clock ran ahead when the revocation was made, certificates issued after its correction are not revoked.
+    """Returns an identity revocation's cutoff time in seconds since the epoch, or 0 for other kinds of revocation.
+
+    If the writer's clock was running ahead, the cutoff is capped so that certificates issued after the clock was
+    corrected stay valid.
     """
     before_s = write.body_as(REVOCATION).certificates.identity.issued_before.seconds
-    counts_from_ms = effective_ms(facts, key, write)
-    if counts_from_ms == hlc_to_ms(write.stamp):
+    effective_time_ms = effective_ms(facts, key, write)
+    if effective_time_ms == hlc_to_ms(write.stamp):
         return before_s
-    return min(before_s, (counts_from_ms + MAX_AHEAD_MS) // 1000)
+    return min(before_s, (effective_time_ms + MAX_AHEAD_MS) // 1000)
 
 
 class Revocations:
-    """The revocations in force at one controller. `now_ms` returns the time since the epoch."""
+    """A controller's index of active revocations. `now_ms` returns milliseconds since the epoch."""
 
     def __init__(self, state: FederationState, now_ms: Callable[[], int]) -> None:
         self._state = state
         self.now_ms = now_ms
-        self._entries: dict[tuple[str, str], Entry] = {}
+        self._entries: dict[tuple[str, str], RevocationEntry] = {}
         self._counts: Counter[str] = Counter()
         #: Fingerprints of individually revoked certificates, by domain.
         self._fingerprints: defaultdict[str, set[bytes]] = defaultdict(set)
-        #: Subjects of the revocations of an owner's individual certificates, by domain and principal.
+        #: Subjects of single-certificate revocations, by domain and certificate owner.
         self._subjects_by_owner: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
-        #: When one of them was last made, also if it has ended, in milliseconds since the epoch.
+        #: Time of each owner's latest single-certificate revocation, including expired revocations.
         self._last_single_ms: dict[tuple[str, str], int] = {}
         #: When entries expire, in milliseconds since the epoch, by domain and subject.
         self._expiries: DeadlineQueue[tuple[str, str]] = DeadlineQueue()
         #: The latest expiry among the removed entries.
         self._last_expiry_ms = 0
-        #: False until the whole state was read. The state can be restored without a commit being applied.
+        #: False until the full state has been indexed. Loading is lazy because the state can be restored without
+        #: applying a commit.
         self._is_loaded = False
 
     def note(self, applied: AppliedCommit) -> None:
@@ -128,52 +134,62 @@ class Revocations:
 
     def find(
         self,
-        certificates: Iterable[Issued],
+        certificates: Iterable[CertificateRef],
         domain: str,
         principal: str,
-        began_s: int,
+        lineage_start_s: int,
         renewed_from: Iterable[bytes] = (),
         *,
         ever: bool = False,
-    ) -> Entry | None:
+    ) -> RevocationEntry | None:
         """Returns the revocation that applies to a client, or None.
 
-        It may name one of the client's certificates, one that its certificate was renewed from (SHA-256 of each), or
-        its identity. `began_s` is when the first certificate of this line of renewals was issued, in seconds since the
-        epoch. With `ever`, ended revocations count, too: expired certificates can still prove an identity.
+        Args:
+            certificates: The client's certificate chain.
+            domain: The domain whose CA issued the client certificate.
+            principal: The identity in the client certificate.
+            lineage_start_s: When the first certificate in the renewal lineage was issued, in seconds since the epoch.
+            renewed_from: SHA-256 fingerprints of the earlier certificates in the lineage.
+            include_expired: Whether to match expired revocations too. Needed where an expired certificate can still
+                prove an identity.
         """
-        entry_of = self._recorded_entry if ever else self._indexed_entry
+        get_entry = self._recorded_entry if ever else self._indexed_entry
         if not ever:
             self._refresh()
             if not self._entries:
                 return None
-            revoked = self._fingerprints.get(domain)
-            if revoked is None or revoked.isdisjoint(renewed_from):
+            revoked_fingerprints = self._fingerprints.get(domain)
+            if revoked_fingerprints is None or revoked_fingerprints.isdisjoint(renewed_from):
                 renewed_from = ()
         keys = [key for certificate in certificates for key in certificate.keys]
-        keys += [(domain, subject_of_fingerprint(earlier.hex())) for earlier in renewed_from]
+        keys += [(domain, fingerprint_subject(predecessor.hex())) for predecessor in renewed_from]
         for issuer, subject in keys:
-            entry = entry_of(issuer, subject)
+            entry = get_entry(issuer, subject)
             if entry is not None:
                 return entry
         try:
-            entry = entry_of(domain, subject_of_identity(principal))
+            entry = get_entry(domain, identity_subject(principal))
         except InvalidWrite:
             return None
-        if entry is None or entry.issued_before_s is None or began_s >= entry.issued_before_s:
+        if (
+            entry is None
+            or entry.issued_before_s is None
+            or lineage_start_s >= entry.issued_before_s
+        ):
             return None
         return entry
 
     def revoked_singly_ms(self, domain: str, principal: str) -> int:
-        """Returns when a single certificate of an identity was last revoked (ms since the epoch). 0: never."""
+        """Returns the time of a principal's latest active single-certificate revocation (ms since the epoch), or 0."""
         self._refresh()
         subjects = self._subjects_by_owner.get((domain, principal), ())
-        entries = (self._entries[domain, each] for each in subjects)
+        entries = (self._entries[domain, subject] for subject in subjects)
         return max((entry.revoke_ms_by_owner[principal] for entry in entries), default=0)
 
     def has_revoked_since(self, domain: str, principal: str, since_ms: int) -> bool:
-        """Tells whether a single certificate of an identity was revoked after a time, or all that it had then. Ended
-        revocations count, too.
+        """Returns whether a principal's identity, or one of its certificates, was revoked after `since_ms`.
+
+        Expired revocations are included.
         """
         self._refresh()
         return (
@@ -181,30 +197,30 @@ class Revocations:
             or self.find((), domain, principal, since_ms // 1000, ever=True) is not None
         )
 
-    def in_force(self, domain: str, subject: str) -> Entry | None:
-        """Returns the revocation in force for a subject, or None."""
+    def in_force(self, domain: str, subject: str) -> RevocationEntry | None:
+        """Returns the active revocation for a subject, or None."""
         self._refresh()
         return self._indexed_entry(domain, subject)
 
     def count(self, domain: str) -> int:
-        """Returns the number of revocations in force for a domain's certificates."""
+        """Returns the number of active revocations for a domain's certificates."""
         self._refresh()
         return self._counts[domain]
 
     def has_room(self, domain: str, subject: str) -> bool:
-        """Tells whether the domain may have one more revocation, or has one of this subject already."""
-        return self.count(domain) < MAX_IN_FORCE or (domain, subject) in self._entries
+        """Returns whether `subject` can be revoked without exceeding the domain's revocation limit."""
+        return self.count(domain) < MAX_ACTIVE_REVOCATIONS or (domain, subject) in self._entries
 
-    def _indexed_entry(self, domain: str, subject: str) -> Entry | None:
+    def _indexed_entry(self, domain: str, subject: str) -> RevocationEntry | None:
         return self._entries.get((domain, subject))
 
-    def _recorded_entry(self, domain: str, subject: str) -> Entry | None:
-        return read_entry(self._state, domain, subject)
+    def _recorded_entry(self, domain: str, subject: str) -> RevocationEntry | None:
+        return read_revocation(self._state, domain, subject)
 
     def _refresh(self) -> None:
         now_ms = self.now_ms()
         if not self._is_loaded or now_ms < self._last_expiry_ms:
-            # If the clock was set back, removed entries may be in force again.
+            # If the clock went backwards, expired entries may be active again.
             self._is_loaded, self._last_expiry_ms = True, 0
             for domain, subject in list(self._state.subjects_everywhere(COLLECTION)):
                 self._index(domain, subject)
@@ -215,13 +231,13 @@ class Revocations:
             self._unindex(*expired_key)
 
     def _index(self, domain: str, subject: str) -> None:
-        entry = read_entry(self._state, domain, subject)
+        entry = read_revocation(self._state, domain, subject)
         if entry is None:
             return
         self._unindex(domain, subject)
         self._entries[domain, subject] = entry
         self._counts[domain] += 1
-        fingerprint = fingerprint_in(subject)
+        fingerprint = parse_fingerprint_subject(subject)
         if fingerprint is not None:
             self._fingerprints[domain].add(fingerprint)
         for principal, revoke_ms in entry.revoke_ms_by_owner.items():
@@ -237,47 +253,48 @@ class Revocations:
             return
         self._expiries.drop((domain, subject))
         self._counts[domain] -= 1
-        fingerprint = fingerprint_in(subject)
+        fingerprint = parse_fingerprint_subject(subject)
         if fingerprint is not None:
             self._fingerprints[domain].discard(fingerprint)
         for principal in entry.revoke_ms_by_owner:
-            single = self._subjects_by_owner[domain, principal]
-            single.discard(subject)
-            if not single:
+            owner_subjects = self._subjects_by_owner[domain, principal]
+            owner_subjects.discard(subject)
+            if not owner_subjects:
                 del self._subjects_by_owner[domain, principal]
 
 
-#: How many callers are remembered: more than anybody will read. Above it, those that were silent longest are forgotten.
+#: Maximum number of callers tracked. The least recently seen callers are evicted first.
 MAX_CALLERS = 1000
 
-#: A caller that was silent for this time has given up, or has a new certificate: agents retry every 30 seconds. A
-#: successful call with the same identity does not count, because thief and owner may both be calling.
+#: A caller is dropped after this long without a rejected request. Agents retry every 30 seconds, so it has stopped or
+#: has a new certificate. A successful request with the same identity does not clear the entry, because an attacker and
+#: the owner may both be calling.
 SILENT_AFTER_MS = 15 * 60 * 1000
 
 
 @dataclass(frozen=True, slots=True)
 class RevokedCaller:
-    """One caller. Times are in milliseconds since the epoch."""
+    """A caller that presented a revoked certificate. Times are in milliseconds since the epoch."""
 
-    #: Domain whose authority issued the certificate, and the principal that it names.
+    #: The domain whose CA issued the certificate, and the principal in the certificate.
     domain: str
     principal: str
     first_ms: int
     last_ms: int
-    #: Why the caller is refused.
+    #: Why the caller was rejected.
     message: str
 
 
 class RevokedCallers:
-    """The callers of one replica. `now_ms` returns the time since the epoch."""
+    """Tracks the callers that a replica rejected as revoked. `now_ms` returns milliseconds since the epoch."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        #: Ordered by the last call, the latest at the end.
+        #: Ordered from least to most recently seen.
         self._callers: OrderedDict[tuple[str, str], RevokedCaller] = OrderedDict()
 
     def take(self, domain: str, principal: str, message: str) -> None:
-        """Records a refused call."""
+        """Records a rejected request."""
         caller, now_ms = (domain, principal), self._now_ms()
         record = self._callers.get(caller)
         if record is None or now_ms - record.last_ms > SILENT_AFTER_MS:
@@ -288,7 +305,7 @@ class RevokedCallers:
             self._callers.popitem(last=False)
 
     def recent(self) -> Iterator[RevokedCaller]:
-        """Yields the callers that were not silent for too long."""
+        """Yields the callers seen within the last `SILENT_AFTER_MS`."""
         now_ms = self._now_ms()
         while self._callers:
             oldest = next(iter(self._callers.values()))

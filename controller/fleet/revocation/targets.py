@@ -1,10 +1,10 @@
-"""Reads what a request revokes, names the subject of the revocation, and finds the owner of a certificate.
+"""Parses revocation requests, derives revocation subjects, and looks up certificate owners.
 
-The subject follows from what is revoked. So all revocations of the same thing are values of one fact, and no other
-revocation can change them.
+The subject is derived from the revocation's target. All revocations of the same target therefore share one key, which
+no other revocation can overwrite.
 
-A revocation ends when the revoked certificates have expired by themselves. For a presented certificate, that time is
-known. The certificates of an identity live at most `MAX_LEAF_LIFETIME`. So do the renewals of a single certificate.
+A revocation expires once the revoked certificates have expired. If the request includes the certificate, its expiry is
+known. An identity's certificates and a certificate's renewals last at most `MAX_LEAF_LIFETIME`.
 """
 
 from __future__ import annotations
@@ -36,46 +36,46 @@ _FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 #: A serial number has at most 20 bytes (RFC 5280 section 4.1.2.2).
 _SERIAL = re.compile(r"[1-9a-f][0-9a-f]{0,39}")
 
-#: Kinds of identities that can be revoked by name. Authorities cannot: they are replaced, or revoked one by one.
-KINDS: Final = tuple(kind for kind in Kind if kind is not Kind.AUTHORITY)
+#: Identity kinds that can be revoked by name. A CA must be rotated, or have its certificates revoked individually.
+REVOCABLE_KINDS: Final = tuple(kind for kind in Kind if kind is not Kind.AUTHORITY)
 
 
-class Issued(NamedTuple):
-    """One certificate, with everything by which a revocation can name it."""
+class CertificateRef(NamedTuple):
+    """The identifiers by which a revocation can refer to a certificate."""
 
-    #: Domain of the issuing authority.
+    #: The domain of the issuing CA.
     domain: str
     fingerprint: str
-    #: In hexadecimal, lower case.
+    #: The serial number in lowercase hexadecimal.
     serial: str
 
     @property
     def keys(self) -> tuple[tuple[str, str], tuple[str, str]]:
-        """Domain and subject of the revocations that would apply to it."""
+        """The (domain, subject) of each revocation that would match this certificate."""
         return (
-            (self.domain, subject_of_fingerprint(self.fingerprint)),
+            (self.domain, fingerprint_subject(self.fingerprint)),
             (self.domain, f"{COLLECTION}/serial-{self.serial}"),
         )
 
 
-def issued_along(chain: Iterable[x509.Certificate]) -> Iterator[Issued]:
-    """Yields the certificates of a chain without the last one, the root, each with its issuer's domain."""
-    for certificate, authority in pairwise(chain):
-        domain = identity_of(authority).domain
-        yield Issued(domain, fingerprint(certificate), f"{certificate.serial_number:x}")
+def certificate_refs(chain: Iterable[x509.Certificate]) -> Iterator[CertificateRef]:
+    """Yields the identifiers of every certificate in a chain except the root."""
+    for certificate, issuer in pairwise(chain):
+        domain = identity_of(issuer).domain
+        yield CertificateRef(domain, fingerprint(certificate), f"{certificate.serial_number:x}")
         if identity_of(certificate).kind is Kind.AUTHORITY:
-            # The revocation of an authority also covers the certificates by which its key was signed again.
-            for earlier in lineage_of(certificate).renewed_from:
-                yield Issued(domain, earlier.hex(), "")
+            # Revoking a CA certificate also revokes later certificates for the same CA key.
+            for predecessor in lineage_of(certificate).renewed_from:
+                yield CertificateRef(domain, predecessor.hex(), "")
 
 
-def subject_of_fingerprint(fingerprint: str) -> str:
-    """Returns the subject that revokes the certificate with this fingerprint."""
+def fingerprint_subject(fingerprint: str) -> str:
+    """Returns the revocation subject for a certificate fingerprint."""
     return f"{_BY_FINGERPRINT}{fingerprint}"
 
 
-def fingerprint_in(subject: str) -> bytes | None:
-    """Returns the fingerprint in a subject, or None if the subject has another form."""
+def parse_fingerprint_subject(subject: str) -> bytes | None:
+    """Extracts the fingerprint from a revocation subject, or returns None for other kinds of subject."""
     hex_digits = subject.removeprefix(_BY_FINGERPRINT)
     return (
         bytes.fromhex(hex_digits)
@@ -84,51 +84,55 @@ def fingerprint_in(subject: str) -> bytes | None:
     )
 
 
-def subject_of(certificates: revocation_pb2.RevokedCertificates) -> str:
-    """Returns the subject of a revocation, "revocations/{id}". Raises `InvalidWrite`."""
+def revocation_subject(certificates: revocation_pb2.RevokedCertificates) -> str:
+    """Returns the subject "revocations/{id}" for a revocation target. Raises `InvalidWrite` if the target is
+    invalid.
+    """
     match certificates.WhichOneof("kind"):
         case "fingerprint":
             if not _FINGERPRINT.fullmatch(certificates.fingerprint):
                 raise InvalidWrite(
-                    "fingerprint is not the SHA-256 of a certificate: 64 hexadecimal digits, as "
-                    "'souverixctl pki inspect' prints it",
+                    "invalid fingerprint: expected the certificate's SHA-256 as 64 hexadecimal "
+                    "digits, as shown by 'souverixctl pki inspect'",
                     field="fingerprint",
                 )
-            return subject_of_fingerprint(certificates.fingerprint)
+            return fingerprint_subject(certificates.fingerprint)
         case "serial_number":
             if not _SERIAL.fullmatch(certificates.serial_number):
                 raise InvalidWrite(
-                    "serial_number is none: at most 40 hexadecimal digits, as 'souverixctl pki inspect' prints it",
+                    "invalid serial_number: expected at most 40 hexadecimal digits, as shown by "
+                    "'souverixctl pki inspect'",
                     field="serial_number",
                 )
             return f"{COLLECTION}/serial-{certificates.serial_number}"
         case "identity":
-            return subject_of_identity(certificates.identity.principal)
+            return identity_subject(certificates.identity.principal)
         case _:
             raise InvalidWrite(
-                "nothing is named that is to be revoked: give a certificate, a fingerprint, a serial_number or an "
-                "identity"
+                "nothing to revoke: specify a certificate, fingerprint, serial_number or identity"
             )
 
 
-def subject_of_identity(principal: str) -> str:
-    """Returns the subject that revokes all certificates of an identity. Raises `InvalidWrite`."""
+def identity_subject(principal: str) -> str:
+    """Returns the revocation subject for all of an identity's certificates. Raises `InvalidWrite` for an invalid
+    principal.
+    """
     kind, _, name = principal.partition(":")
     try:
         check_identity_name(name)
     except NameInvalid as error:
         raise InvalidWrite(f"identity.principal: {error}", field="identity.principal") from error
-    if kind not in KINDS:
+    if kind not in REVOCABLE_KINDS:
         raise InvalidWrite(
-            f"identity.principal is of no kind that is revoked by name: {', '.join(KINDS)}, as in node:edge-7; an "
-            "authority's certificate is revoked by itself",
+            f"identity.principal must have one of the kinds {', '.join(REVOCABLE_KINDS)}, as in node:edge-7; CA "
+            "certificates must be revoked individually",
             field="identity.principal",
         )
     return f"{COLLECTION}/identity-{kind}-{name}"
 
 
-def is_subject(text: str) -> bool:
-    """Returns whether a text is the subject of a revocation."""
+def is_revocation_subject(text: str) -> bool:
+    """Returns whether `text` is a valid revocation subject."""
     collection, _, id_ = text.partition("/")
     if collection != COLLECTION:
         return False
@@ -136,44 +140,49 @@ def is_subject(text: str) -> bool:
     if form == "identity":
         kind, _, name = value.partition("-")
         try:
-            return subject_of_identity(f"{kind}:{name}") == text
+            return identity_subject(f"{kind}:{name}") == text
         except InvalidWrite:
             return False
     pattern = {"sha256": _FINGERPRINT, "serial": _SERIAL}.get(form)
     return pattern is not None and pattern.fullmatch(value) is not None
 
 
-#: How far in the future a revocation may start: the allowed difference of clocks. Otherwise it would revoke
-#: certificates that are not requested yet.
+#: How far in the future a revocation's cutoff may be. This is the allowed clock skew; a later cutoff would revoke
+#: certificates that have not been requested yet.
 MAX_AHEAD_MS: Final = int(BACKDATED.total_seconds() * 1000)
 
-#: An expired certificate can still be recovered for this time, so revoking it has an effect until then.
+#: An expired certificate can be exchanged for a new one for this long, so revoking it still has an effect.
 _RECOVERY_MS: Final = int(MAX_RECOVERY.total_seconds() * 1000)
 
-_LEAF_LIFE_MS: Final = int(MAX_LEAF_LIFETIME.total_seconds() * 1000)
+_LEAF_LIFETIME_MS: Final = int(MAX_LEAF_LIFETIME.total_seconds() * 1000)
 
-#: Kinds that renew their certificates automatically, with the previous key. Certificates of users are issued by hand.
-RENEWING: Final = frozenset({Kind.CONTROLLER, Kind.NODE, Kind.RELAY})
+#: Identity kinds that renew their certificates automatically using the previous key. User certificates are issued
+#: manually.
+AUTO_RENEWING_KINDS: Final = frozenset({Kind.CONTROLLER, Kind.NODE, Kind.RELAY})
 
 
 class RevocationRequest(NamedTuple):
-    """What to revoke."""
+    """A validated revocation target."""
 
     certificates: revocation_pb2.RevokedCertificates
     subject: str
-    #: When the named certificate expires. None: unknown, or an identity is revoked.
+    #: When the certificate expires. None if unknown or if the target is an identity.
     expire_ms: int | None
-    #: The owner of the named certificate. Empty: unknown, or an identity is revoked.
+    #: The certificate's owner. Empty if unknown or if the target is an identity.
     principal: str = ""
     #: Whether renewals of the certificate may still be valid after it has expired.
     is_renewed: bool = False
 
 
-def read_request(
-    request: revocation_pb2.RevokeCertificateRequest, domain: str, parent_of: Callable[[str], str]
+def parse_revocation_request(
+    request: revocation_pb2.RevokeCertificateRequest, domain: str, get_parent: Callable[[str], str]
 ) -> RevocationRequest:
-    """Reads and checks a request. Raises `InvalidWrite`. `parent_of` returns the domain above another one; for the root
-    domain, the domain itself.
+    """Parses and validates a request to revoke certificates issued by `domain`.
+
+    `get_parent` returns a domain's parent, or the domain itself for the root.
+
+    Raises:
+        InvalidWrite: If the target is missing, malformed or issued by another domain.
     """
     certificates = revocation_pb2.RevokedCertificates()
     expire_ms: int | None = None
@@ -182,18 +191,18 @@ def read_request(
     if request.HasField("certificate_expire_time"):
         if target_field not in ("fingerprint", "serial_number"):
             raise InvalidWrite(
-                "certificate_expire_time goes with a fingerprint or a serial_number only",
+                "certificate_expire_time can only be used with fingerprint or serial_number",
                 field="certificate_expire_time",
             )
         expire_ms = request.certificate_expire_time.ToMilliseconds()
     match target_field:
         case "certificate":
-            certificate = _parse_certificate(request.certificate, domain, parent_of)
+            certificate = _parse_certificate(request.certificate, domain, get_parent)
             identity = identity_of(certificate)
             certificates.fingerprint = fingerprint(certificate)
             expire_ms = int(certificate.not_valid_after_utc.timestamp() * 1000)
             principal = "" if identity.kind is Kind.AUTHORITY else identity.principal
-            is_renewed = identity.kind in RENEWING
+            is_renewed = identity.kind in AUTO_RENEWING_KINDS
         case "fingerprint":
             certificates.fingerprint = request.fingerprint.lower()
             is_renewed = True
@@ -202,57 +211,64 @@ def read_request(
         case "identity":
             certificates.identity.CopyFrom(request.identity)
     return RevocationRequest(
-        certificates, subject_of(certificates), expire_ms, principal, is_renewed
+        certificates, revocation_subject(certificates), expire_ms, principal, is_renewed
     )
 
 
-def spec_of(
+def build_revocation_spec(
     revocation_request: RevocationRequest, reason: str, now_ms: int
 ) -> revocation_pb2.RevocationSpec:
-    """Returns the fact to write. Raises `InvalidWrite`, `WrongState`."""
+    """Builds the revocation record to write.
+
+    Raises:
+        InvalidWrite: If `issued_before` is out of range.
+        WrongState: If the certificate expired so long ago that revoking it has no effect.
+    """
     spec = revocation_pb2.RevocationSpec(reason=reason, principal=revocation_request.principal)
     spec.certificates.CopyFrom(revocation_request.certificates)
     spec.revoke_time.FromMilliseconds(now_ms)
     expire_ms = revocation_request.expire_ms
     if revocation_request.certificates.HasField("identity"):
         identity = spec.certificates.identity
-        before_s = _whole_seconds(identity, now_ms)
+        before_s = _identity_cutoff_s(identity, now_ms)
         identity.issued_before.CopyFrom(Timestamp(seconds=before_s))
-        expire_ms = before_s * 1000 + _LEAF_LIFE_MS
+        expire_ms = before_s * 1000 + _LEAF_LIFETIME_MS
     if expire_ms is not None:
         if expire_ms + _RECOVERY_MS <= now_ms:
             raise WrongState(
-                f"the certificate has expired more than {MAX_RECOVERY.days} days ago: it admits nobody any more, and "
-                "is recovered nowhere"
+                f"the certificate expired more than {MAX_RECOVERY.days} days ago and can no longer be "
+                "used or recovered, so it does not need to be revoked"
             )
         if revocation_request.is_renewed:
-            expire_ms = max(expire_ms, now_ms) + _LEAF_LIFE_MS
+            expire_ms = max(expire_ms, now_ms) + _LEAF_LIFETIME_MS
         spec.expire_time.FromMilliseconds(expire_ms)
     return spec
 
 
-def _whole_seconds(identity: revocation_pb2.RevokedIdentity, now_ms: int) -> int:
-    """Rounds up, as certificates have whole seconds: one issued in this second is revoked, too."""
+def _identity_cutoff_s(identity: revocation_pb2.RevokedIdentity, now_ms: int) -> int:
+    """Returns an identity revocation's cutoff, rounded up to whole seconds to match the precision of certificates."""
     if not identity.HasField("issued_before"):
         return -(-now_ms // 1000)
     before_ms = identity.issued_before.ToMilliseconds()
     if before_ms > now_ms + MAX_AHEAD_MS:
         raise InvalidWrite(
-            "identity.issued_before lies in the future: certificates that are not issued yet cannot be revoked",
+            "identity.issued_before is in the future; certificates cannot be revoked before they are issued",
             field="identity.issued_before",
         )
     if before_ms <= 0:
         raise InvalidWrite(
-            "identity.issued_before lies before the first certificate",
+            "identity.issued_before must be later than the Unix epoch",
             field="identity.issued_before",
         )
     return -(-before_ms // 1000)
 
 
 def _parse_certificate(
-    data: bytes, domain: str, parent_of: Callable[[str], str]
+    data: bytes, domain: str, get_parent: Callable[[str], str]
 ) -> x509.Certificate:
-    """Returns the certificate. Raises `InvalidWrite` if it was not issued by the domain's authority."""
+    """Parses a PEM or DER certificate. Raises `InvalidWrite` if it is malformed or does not belong to the CA of
+    `domain`.
+    """
     try:
         certificate = parse_pem(data)[0] if is_pem(data) else parse_der(data)
         identity = identity_of(certificate)
@@ -260,28 +276,29 @@ def _parse_certificate(
         raise InvalidWrite(f"certificate: {error}", field="certificate") from error
     if identity.is_root:
         raise InvalidWrite(
-            "this is the root: all trust rests on it, and it is replaced, not revoked",
+            "the root CA certificate cannot be revoked; rotate the root CA instead",
             field="certificate",
         )
-    is_authority = identity.kind is Kind.AUTHORITY
-    issuer = parent_of(identity.domain) if is_authority else identity.domain
+    is_ca = identity.kind is Kind.AUTHORITY
+    issuer = get_parent(identity.domain) if is_ca else identity.domain
     if issuer != domain:
         raise InvalidWrite(
-            f"the certificate of {identity} was issued by the authority of domain {issuer}, not of {domain}: name that "
-            "domain",
+            f"the certificate for {identity} was issued by the CA of domain {issuer}, not {domain}; "
+            f"revoke it in domain {issuer}",
             field="domain",
             domain=issuer,
         )
     return certificate
 
 
-#: Audit actions that record an issued certificate. Its owner is the caller, or is named in the details.
-RENEWED = frozenset({"certificate.renewed", "certificate.recovered"})
-ENROLLED = "certificate.enrolled"
+#: Audit actions that record certificate issuance. The owner is the caller for a renewal, and is in the details for an
+#: enrollment.
+RENEWAL_ACTIONS = frozenset({"certificate.renewed", "certificate.recovered"})
+ENROLLMENT_ACTION = "certificate.enrolled"
 
 
-def issued_to(state: FederationState, domain: str, fingerprint: str) -> str:
-    """Returns the principal named in a certificate of a domain's authority. Empty: unknown."""
+def find_certificate_owner(state: FederationState, domain: str, fingerprint: str) -> str:
+    """Looks up a certificate's owner in a domain's audit log. Returns an empty string if the owner is unknown."""
     needle = fingerprint.encode()
     for item in reversed(state.audits):
         # There can be a hundred thousand entries. Searching the raw bytes is much faster than decoding them.
@@ -290,8 +307,8 @@ def issued_to(state: FederationState, domain: str, fingerprint: str) -> str:
         record = item.write.body()
         if record.details.get("fingerprint") != fingerprint:
             continue
-        if record.action in RENEWED:
+        if record.action in RENEWAL_ACTIONS:
             return str(record.principal)
-        if record.action == ENROLLED:
+        if record.action == ENROLLMENT_ACTION:
             return str(record.details.get("bearer", ""))
     return ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from controller.fleet.connectivity.schedule import node_schedule
 from controller.fleet.connectivity.table import LinkMeasurements
-from controller.fleet.facts import Facts, Winners, set_span, set_time
+from controller.fleet.facts import Facts, Winners, set_duration, set_time
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import LINK_STATE
 from souverix.formatting import is_linked
@@ -132,7 +132,7 @@ def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
     measured = fill_present_mode(node, freshness)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
-        set_span(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
+        set_duration(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
         _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
         return
     if measured is not None and measured.linked and measured.rtt_s is not None:
@@ -184,7 +184,7 @@ def _fill_debt(
     if synced_ms is not None:
         set_time(view.last_sync_time, synced_ms)
         set_time(debt.last_sync_time, synced_ms)
-        set_span(debt.behind, 0 if in_sync and is_known else max(0, now_ms - synced_ms))
+        set_duration(debt.behind, 0 if in_sync and is_known else max(0, now_ms - synced_ms))
     debt.backlog.messages = backlog
     debt.replay_required = is_known and mode in _BEHIND
     if measured is None or not measured.replay_total:
@@ -193,7 +193,7 @@ def _fill_debt(
     if measured.replay_per_s:
         remaining = measured.replay_total - measured.replay_done
         duration_ms = int(remaining / measured.replay_per_s * 1000)
-        set_span(debt.estimated_duration, duration_ms)
+        set_duration(debt.estimated_duration, duration_ms)
         set_time(debt.replay_eta, now_ms + duration_ms)
 
 

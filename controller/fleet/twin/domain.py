@@ -13,16 +13,16 @@ from controller.fleet.domain_rules import (
 from controller.fleet.facts import (
     Facts,
     authority_in,
-    conflicted,
     digest_of,
     effective_time,
+    find_conflicted_aspects,
     is_retired,
     is_unconfirmed,
     set_time,
     siblings_by_key,
     state_of,
 )
-from controller.fleet.node_flags import LIVES_HERE, may_be
+from controller.fleet.node_flags import IS_HOME, may_have_flags
 from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
@@ -95,7 +95,7 @@ def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
     state = state_of(facts)
     read: Facts = StateScan(state) if facts is state else facts
     for subject in state.subjects_of(domain, "nodes"):
-        if not may_be(state, domain, subject, LIVES_HERE):
+        if not may_have_flags(state, domain, subject, IS_HOME):
             continue
         node_at = find_node(read, subject, within=domain)
         if node_at is not None and node_at.home.domain == domain:
@@ -119,7 +119,7 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
         etag=domain_etag(facts, domain),
         parent=record.parent if record is not None else "",
         path=table.path_of(domain),
-        conflicted_aspects=conflicted(
+        conflicted_aspects=find_conflicted_aspects(
             facts, siblings_by_key(facts, domain, subject, DOMAIN_ASPECTS)
         ),
         as_of_time=freshness.as_of(domain),

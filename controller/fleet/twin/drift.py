@@ -32,7 +32,7 @@ from controller.fleet.drift_waivers import (
     VERSION_FIELD,
     Waivers,
 )
-from controller.fleet.facts import Facts, effective_ms, set_span, set_time, timestamp
+from controller.fleet.facts import Facts, effective_ms, set_duration, set_time, timestamp
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
@@ -133,7 +133,7 @@ class NodeDrift:
         if self.report_ms is not None:
             synced_ms = self.report_ms if until_ms is None else until_ms
             set_time(drift.last_sync_time, synced_ms)
-            set_span(drift.stale_by, max(0, self.now_ms - synced_ms))
+            set_duration(drift.stale_by, max(0, self.now_ms - synced_ms))
         if details:
             self._fill_details(drift)
         return drift

@@ -15,19 +15,19 @@ from controller.fleet.facts import (
     Home,
     Winners,
     authority_in,
-    conflicted,
     digest_of,
     effective_ms,
     exists,
+    find_conflicted_aspects,
     home_of,
     is_unconfirmed,
-    set_span,
+    select_winners,
+    set_duration,
     set_time,
     siblings_by_key,
     updated_ms,
-    winners_of,
 )
-from controller.fleet.lifecycle.updates import shown_lifecycle
+from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.supply.hardware import REPORTED_FIELDS
 from controller.fleet.twin.component_views import (
     reported_version,
@@ -201,7 +201,7 @@ def compose_node(facts: Facts, node_at: NodeAt, freshness: Freshness) -> node_pb
 def fill_node(node: node_pb2.Node, facts: Facts, node_at: NodeAt, freshness: Freshness) -> None:
     """Fills an empty message as `compose_node` does."""
     values = siblings_by_key(facts, node_at.home.domain, node_at.subject, NODE_ASPECTS)
-    winners = winners_of(facts, values)
+    winners = select_winners(facts, values)
     fill_written(node, facts, node_at, values, winners)
     fill_present(node, facts, winners, freshness)
 
@@ -219,7 +219,7 @@ def fill_written(
     node.domain = node_at.home.domain
     node.etag = digest_of(facts, values[: len(WRITABLE_ASPECTS)])
     node.placement_epoch = node_at.home.epoch
-    disputed = conflicted(facts, values)
+    disputed = find_conflicted_aspects(facts, values)
     if node_at.home.disputed and PLACEMENT not in disputed:
         disputed.append(PLACEMENT)
     node.conflicted_aspects.extend(disputed)
@@ -262,7 +262,7 @@ def _fill_last_contact(
     until_ms = min(reported_until_ms(node, report_ms, freshness), contact_ms)
     if runtime.HasField("uptime") and until_ms > report_ms:
         uptime_ms = max(0, runtime.uptime.ToMilliseconds()) + until_ms - report_ms
-        set_span(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
+        set_duration(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
 
 
 def any_unconfirmed(facts: Facts, domain: str, winners: Winners) -> bool:
@@ -300,7 +300,7 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
     if node.actual_state.HasField("last_known_good"):
         node.actual_state.ClearField("last_known_good")
     if recorded_phase := node.lifecycle.phase:
-        node.lifecycle.CopyFrom(shown_lifecycle(node.lifecycle, node.actual_state))
+        node.lifecycle.CopyFrom(display_lifecycle(node.lifecycle, node.actual_state))
         node.lifecycle.recorded_phase = recorded_phase
     trust_chain = winners.get(TRUST_CHAIN)
     if trust_chain is not None:
@@ -368,7 +368,7 @@ class NodeCache:
 
     def _compose(self, state: FederationState, node_at: NodeAt, aspects: Aspects) -> _CachedNode:
         values = siblings_by_key(state, node_at.home.domain, node_at.subject, NODE_ASPECTS)
-        winners, written = winners_of(state, values), node_pb2.Node()
+        winners, written = select_winners(state, values), node_pb2.Node()
         fill_written(written, state, node_at, values, winners)
         cached = self._nodes[node_at.subject] = _CachedNode(
             node_at, dict(aspects), written, winners

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import zstandard
 
 from controller.eventlog.disk import is_unwritable_error
-from controller.fleet.node_flags import flags_of
+from controller.fleet.node_flags import compute_flags
 from controller.fleet.twin.history import Transitions, newest
 from controller.readmodel.store.connections import Connections
 from federation.events.aspects import LINK_STATE
@@ -389,7 +389,7 @@ class StoreFile:
         domain, subject, aspects = subject_row
         contested = any(len(siblings) > 1 for siblings in aspects.values())
         pinned = contested or subject.partition("/")[0] not in EVICTABLE_KINDS
-        mark = 0 if pinned else flags_of(domain, aspects)
+        mark = 0 if pinned else compute_flags(domain, aspects)
         link = None if pinned else aspects.get(LINK_STATE)
         raw_link = link[0].raw if link else None
         packed = self._writing.pack(data)

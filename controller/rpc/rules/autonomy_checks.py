@@ -18,7 +18,7 @@ from controller.fleet.desired.software import (
     written_policies_on_path,
 )
 from controller.fleet.facts import exists
-from controller.fleet.lifecycle.stages import Stage, stage_of
+from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.supply.admitted_content import names_software
 from controller.replica.node_rules import (
@@ -126,7 +126,7 @@ def _of_software(change: FactChange, target: str = "") -> Permissions:
 
 
 def _of_lifecycle(change: FactChange[lifecycle_pb2.LifecycleState]) -> Permissions:
-    return () if stage_of(change.new) is Stage.QUARANTINED else OPERATE
+    return () if get_lifecycle_stage(change.new) is LifecycleStage.QUARANTINED else OPERATE
 
 
 def _of_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> Permissions:

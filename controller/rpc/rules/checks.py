@@ -11,7 +11,12 @@ from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts, home_of, state_of
-from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, legal_from, stage_of
+from controller.fleet.lifecycle.stages import (
+    TRANSITIONS,
+    LifecycleStage,
+    allowed_transitions,
+    get_lifecycle_stage,
+)
 from controller.fleet.twin.domain import check_domain, is_known, nodes_in
 from controller.fleet.vertices import DOMAINS, NODES, ends_of
 from controller.replica.node_rules import require_node
@@ -29,9 +34,9 @@ from souverix.v1 import (
 
 #: Stages from which no transition leads back into service.
 _OUT_OF_SERVICE: Final = (
-    Stage.DECOMMISSIONING_GRACEFUL,
-    Stage.DECOMMISSIONING_EMERGENCY,
-    Stage.RETIRED,
+    LifecycleStage.DECOMMISSIONING_GRACEFUL,
+    LifecycleStage.DECOMMISSIONING_EMERGENCY,
+    LifecycleStage.RETIRED,
 )
 
 
@@ -98,8 +103,12 @@ def check_lifecycle(change: FactChange[lifecycle_pb2.LifecycleState]) -> None:
     if change.old is None:
         return
     domain, subject, _ = change.key
-    old, before, after = change.old, stage_of(change.old), stage_of(change.new)
-    reachable = {before, *(TRANSITIONS[before, each].to for each in legal_from(before))}
+    old, before, after = (
+        change.old,
+        get_lifecycle_stage(change.old),
+        get_lifecycle_stage(change.new),
+    )
+    reachable = {before, *(TRANSITIONS[before, each].to for each in allowed_transitions(before))}
     if before in _OUT_OF_SERVICE and after not in reachable:
         change.require(Role.DOMAIN_ADMIN, domain, "taking a decommissioning back")
     if old.requires_attestation and not (

@@ -22,7 +22,7 @@ from operator import attrgetter
 from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataRestricted
-from controller.fleet.node_flags import HAS_BLOBS, may_be
+from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.children import child_controllers
 from controller.replica.owners import ContentClaim
@@ -143,7 +143,7 @@ class BlobExchange:
                 named = {}
                 scan = StateScan(state)
                 for subject in subjects[start : start + NODES_PER_BATCH]:
-                    if not may_be(state, domain, subject, HAS_BLOBS):
+                    if not may_have_flags(state, domain, subject, HAS_BLOBS):
                         continue
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)

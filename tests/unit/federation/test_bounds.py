@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.set_back import is_unrecorded
+from controller.fleet.set_back import has_unrecorded_restore
 from controller.pki.signing import Ed25519Signer
 from federation.errors import DomainOutOfScope, NotFound, SigningKeyNotActive, WrongState
 from federation.events.aspects import POLICY, STREAM_SEALED
@@ -304,7 +304,7 @@ def test_a_restore_is_recorded_again_if_a_revocation_voids_it(
     tree.region.expel(tree.zone.name)
     tree.zone.receive_from(tree.region)
     tree.zone.go_on()
-    assert is_unrecorded(tree.zone.state, tree.zone.identity) == is_restored
+    assert has_unrecorded_restore(tree.zone.state, tree.zone.identity) == is_restored
 
 
 def test_the_highest_possible_incarnation_can_be_revoked(tree: Tree) -> None:

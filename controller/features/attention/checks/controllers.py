@@ -12,10 +12,10 @@ from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, OVERDUE_INTERVALS
 from controller.fleet.facts import authority_in, state_of
 from controller.fleet.set_back import (
-    REPEATS_OF_A_REPAIR,
+    MAX_REPEATS_PER_RESTORE,
     format_dropped_count,
     format_dropped_event,
-    key_of,
+    rollback_record_key,
 )
 from controller.fleet.twin.hops import (
     CONTINUOUS,
@@ -113,7 +113,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     """
     record = authority_in(context.facts).records.get(domain)
     controller = record.controller if record is not None else ""
-    write = context.facts.winner(key_of(domain, controller))
+    write = context.facts.winner(rollback_record_key(domain, controller))
     if write is None:
         return CheckResult()
     rollback = write.body()
@@ -122,7 +122,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     if context.now_ms >= end_ms:
         return CheckResult()
     severity, consequence = Severity.LOW, "and takes back what its peers hold"
-    if rollback.repeats > REPEATS_OF_A_REPAIR:
+    if rollback.repeats > MAX_REPEATS_PER_RESTORE:
         severity = Severity.HIGH
         consequence = "again and again: a copy of it seems to run elsewhere; stop one of them"
     condition = Condition(

@@ -18,7 +18,7 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import optional_ms
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import DROPS_MATTER_S
 from controller.readmodel.column_types import NEVER
@@ -41,7 +41,9 @@ def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
     has_failed = fleet.any_of("health", node_pb2.RUNTIME_HEALTH_FAILED)
     # The columns do not tell since when a node is in its stage.
     since_ms = np.where(
-        fleet.any_of("recorded_phase", Stage.DEGRADED.phase), NEVER, fleet.column("report_ms")
+        fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase),
+        NEVER,
+        fleet.column("report_ms"),
     )
     yield Members(
         NODE_UNHEALTHY, True, since_ms, np.where(has_failed, Severity.HIGH, Severity.MEDIUM)
@@ -51,7 +53,8 @@ def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
 @node_check(
     stages=OPERATING,
     candidates=lambda fleet: (
-        fleet.any_of("health", *_UNHEALTHY) | fleet.any_of("recorded_phase", Stage.DEGRADED.phase)
+        fleet.any_of("health", *_UNHEALTHY)
+        | fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase)
     ),
     members=_unhealthy_members,
     # The kind is not dated, so the time of a later report changes nothing.
@@ -60,7 +63,7 @@ def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
 def check_health(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node that is unhealthy by its own report, or by its lifecycle."""
     runtime = node.report.runtime
-    by_report, by_lifecycle = runtime.health in _UNHEALTHY, node.stage is Stage.DEGRADED
+    by_report, by_lifecycle = runtime.health in _UNHEALTHY, node.stage is LifecycleStage.DEGRADED
     if not (by_report or by_lifecycle):
         return
     has_failed = runtime.health == node_pb2.RUNTIME_HEALTH_FAILED

@@ -13,7 +13,7 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import optional_ms
-from controller.fleet.lifecycle.stages import MAINTENANCE, Stage
+from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage
 from souverix.formatting import format_exact_duration
 from souverix.v1 import attention_pb2
 
@@ -27,8 +27,8 @@ NODE_QUARANTINED = AttentionKind(
 
 
 @node_check(
-    stages=[Stage.QUARANTINED],
-    candidates=lambda fleet: fleet.any_of("recorded_phase", Stage.QUARANTINED.phase),
+    stages=[LifecycleStage.QUARANTINED],
+    candidates=lambda fleet: fleet.any_of("recorded_phase", LifecycleStage.QUARANTINED.phase),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
@@ -75,8 +75,8 @@ UPDATE_STUCK = AttentionKind(
 
 
 @node_check(
-    stages=[Stage.UPDATE],
-    candidates=lambda fleet: fleet.any_of("recorded_phase", Stage.UPDATE.phase),
+    stages=[LifecycleStage.UPDATE],
+    candidates=lambda fleet: fleet.any_of("recorded_phase", LifecycleStage.UPDATE.phase),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_update_duration(node: CheckedNode) -> Iterator[Condition]:

@@ -12,7 +12,7 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import authority_in, is_retired, optional_ms, state_of
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.supply.missing_content import (
     describe_missing,
     missing_content,
@@ -33,7 +33,7 @@ RELEASE_REJECTED = AttentionKind(
 
 @node_check(
     # Also in maintenance and without drift: the controller that sent the release decides both.
-    stages=frozenset(Stage) - {Stage.RETIRED},
+    stages=frozenset(LifecycleStage) - {LifecycleStage.RETIRED},
     candidates=lambda fleet: fleet.column("release_rejected"),
 )
 def check_rejected_release(node: CheckedNode) -> Iterator[Condition]:

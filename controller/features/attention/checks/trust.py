@@ -21,7 +21,7 @@ from controller.fleet.attestation.record import format_findings, integrity_at, r
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.facts import Facts, domains_of, effective_ms
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import installed_on, verdict_on
@@ -99,7 +99,7 @@ HARDWARE_MISMATCH = AttentionKind(
 
 
 @node_check(
-    stages=set(Stage) - {Stage.RETIRED},
+    stages=set(LifecycleStage) - {LifecycleStage.RETIRED},
     candidates=lambda fleet: (fleet.column("doubts") & Doubt.HARDWARE_MISMATCH.bit) > 0,
     ignores=MEASUREMENTS_AND_POLICIES,
 )
@@ -217,7 +217,7 @@ def _unverified_members(fleet: Fleet) -> Iterator[Members]:
 
 
 @node_check(
-    stages=set(Stage) - {Stage.RETIRED},
+    stages=set(LifecycleStage) - {LifecycleStage.RETIRED},
     candidates=_attesting,
     members=_unverified_members,
     ignores=Change.MEASUREMENTS,

@@ -40,7 +40,7 @@ from controller.features.supply.sboms.sbom import (
 )
 from controller.features.supply.sboms.store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
-from controller.fleet.node_flags import HAS_BLOBS, may_be
+from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.ids import GROWTH
@@ -213,7 +213,8 @@ class LiveSboms:
         """Returns the domain of a node, and the SBOM that its inventory names."""
         state = self._replica.state
         if not any(
-            may_be(state, domain, subject, HAS_BLOBS) for domain in domains_of(state, subject)
+            may_have_flags(state, domain, subject, HAS_BLOBS)
+            for domain in domains_of(state, subject)
         ):
             return "", None
         facts = StateScan(state)

@@ -20,7 +20,7 @@ from controller.auth.active_calls import ClientRejected
 from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
-from controller.fleet.revocation.targets import subject_of
+from controller.fleet.revocation.targets import revocation_subject
 from controller.scheduling import sliced_scan
 from controller.scheduling.tasks import cancel_and_wait
 from federation.events.aspects import REVOCATION
@@ -63,7 +63,11 @@ class Watched:
         writer = by or self.region.controller
         writer.submit(
             lambda p: p.write(
-                domain, subject_of(spec.certificates), REVOCATION, spec, principal="user:admin"
+                domain,
+                revocation_subject(spec.certificates),
+                REVOCATION,
+                spec,
+                principal="user:admin",
             )
         )
         if writer is not self.region.controller:

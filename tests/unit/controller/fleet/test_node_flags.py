@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from controller.fleet.commands.targets import resolve_targets
-from controller.fleet.node_flags import HAS_BLOBS, LIVES_HERE, may_be
+from controller.fleet.node_flags import HAS_BLOBS, IS_HOME, may_have_flags
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import FederationState
@@ -56,7 +56,7 @@ def shelf() -> Shelf:
     shelf = Shelf(root.state)
     root.state.table.attach(shelf)
     for number in range(10):
-        shelf.cool(f"nodes/n{number}", LIVES_HERE if number % 2 == 0 else 0)
+        shelf.cool(f"nodes/n{number}", IS_HOME if number % 2 == 0 else 0)
     return shelf
 
 
@@ -72,6 +72,6 @@ def test_nodes_of_a_domain_are_read_once_each_and_stay_cold(shelf: Shelf) -> Non
 
 
 def test_hot_node_may_bear_any_mark(shelf: Shelf) -> None:
-    assert not may_be(shelf.state, ROOT, "nodes/n0", HAS_BLOBS)
-    assert may_be(shelf.state, ROOT, "nodes/n0", LIVES_HERE | HAS_BLOBS)
-    assert may_be(shelf.state, ROOT, "nodes/never-met", HAS_BLOBS)
+    assert not may_have_flags(shelf.state, ROOT, "nodes/n0", HAS_BLOBS)
+    assert may_have_flags(shelf.state, ROOT, "nodes/n0", IS_HOME | HAS_BLOBS)
+    assert may_have_flags(shelf.state, ROOT, "nodes/never-met", HAS_BLOBS)

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from controller.fleet.pending_audit import MAX_FACTS, RUN_QUARANTINED, PendingAudit
+from controller.fleet.pending_audit import MAX_GROUPS, RUN_QUARANTINED, PendingAudit
 from federation.events.aspects import AUDIT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -38,10 +38,10 @@ def test_facts_are_untold_until_this_controllers_own_audit_entry_is_applied() ->
 
 def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
     facts = PendingAudit(root_controller().state)
-    for number in range(MAX_FACTS + 50):
+    for number in range(MAX_GROUPS + 50):
         facts.record_commit(Applied(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
-    assert len(facts.unaudited) == MAX_FACTS + 1
-    rest = facts.records(MAX_FACTS + 1)[-1]
+    assert len(facts.unaudited) == MAX_GROUPS + 1
+    rest = facts.records(MAX_GROUPS + 1)[-1]
     assert (rest.reason, rest.suppressed_count) == ("MANY_STREAMS", 50)
 
 

@@ -30,7 +30,7 @@ def report_restore(child: MemoryController, parent: MemoryController) -> None:
 def catches_up(child: MemoryController, parent: MemoryController) -> bool:
     child.receive_from(parent)
     reconcile(child)
-    return recovery.open_record(child.state, child.identity.domain) is None
+    return recovery.unfinished_recovery_record(child.state, child.identity.domain) is None
 
 
 @pytest.fixture

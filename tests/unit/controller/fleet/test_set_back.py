@@ -17,9 +17,11 @@ HOUR_MS = 3_600_000
 
 def go_on(controller: MemoryController, times: int) -> None:
     """Records so many times that the log was set back."""
-    key = set_back.key_of(ROOT, controller.name)
+    key = set_back.rollback_record_key(ROOT, controller.name)
     for incarnation in range(2, 2 + times):
-        record = set_back.record_of(controller.state, ROOT, incarnation, controller.now_ms)
+        record = set_back.build_rollback_record(
+            controller.state, ROOT, incarnation, controller.now_ms
+        )
         write = partial(Proposal.write, body=record, principal="controller:root")
         controller.submit(partial(write, domain=ROOT, subject=key.subject, aspect=key.aspect))
 
@@ -33,14 +35,14 @@ def item_of(controller: MemoryController) -> Condition:
 def test_a_backup_that_was_put_back_is_repaired_at_once() -> None:
     root = root_controller()
     go_on(root, 2)
-    assert set_back.pause_s(root.state, set_back.key_of(ROOT, root.name)) == 0
+    assert set_back.pause_s(root.state, set_back.rollback_record_key(ROOT, root.name)) == 0
     assert "takes back what its peers hold" in item_of(root).message
     assert item_of(root).severity is Severity.LOW
 
 
 def test_two_copies_that_set_each_other_back_are_slowed_down_and_told_of() -> None:
     root = root_controller()
-    key = set_back.key_of(ROOT, root.name)
+    key = set_back.rollback_record_key(ROOT, root.name)
     pauses = []
     for _ in range(14):
         go_on(root, 1)
@@ -56,4 +58,4 @@ def test_what_happened_an_hour_ago_counts_no_more() -> None:
     go_on(root, 14)
     root.now_ms += HOUR_MS
     go_on(root, 1)
-    assert set_back.pause_s(root.state, set_back.key_of(ROOT, root.name)) == 0
+    assert set_back.pause_s(root.state, set_back.rollback_record_key(ROOT, root.name)) == 0

@@ -6,8 +6,8 @@ import time
 from typing import Any
 
 from controller.fleet.facts import timestamp
-from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.lifecycle.stages import LifecycleTrigger
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
@@ -26,13 +26,13 @@ REPORT = domain_pb2.DRIFT_CORRECTION_REPORT
 QUIET_S = 0.3
 
 
-async def move(controller: Controller, transition: Trigger, **details: Any) -> None:
+async def move(controller: Controller, transition: LifecycleTrigger, **details: Any) -> None:
     key = Key(ROOT, "nodes/n1", LIFECYCLE)
 
     def decide(proposal: Proposal) -> None:
         winner = proposal.winner(key)
         asked = TransitionRequest(transition, "by hand", **details)
-        entered = transit(winner.body() if winner else None, asked, proposal.wall_ms)
+        entered = apply_transition(winner.body() if winner else None, asked, proposal.wall_ms)
         proposal.write(*key, entered, principal="user:test")
 
     await controller.submit(decide)
@@ -151,17 +151,17 @@ async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(
 ) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
-    for transition in (Trigger.ENROLL, Trigger.ACTIVATE):
+    for transition in (LifecycleTrigger.ENROLL, LifecycleTrigger.ACTIVATE):
         await move(served, transition)
     agent = ScriptedAgent(served)
     await agent.greet()
     await desired(agent)
     end_ms = time.time_ns() // 1_000_000 + 3_600_000
-    await move(served, Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
+    await move(served, LifecycleTrigger.ENTER_MAINTENANCE, expire_ms=end_ms)
     assert await desired(agent) == action_pb2.ResolvedConfig()
-    await move(served, Trigger.LEAVE_MAINTENANCE)
+    await move(served, LifecycleTrigger.LEAVE_MAINTENANCE)
     assert (await desired(agent)).components["app"].target_version == "1.0.0"
-    await move(served, Trigger.QUARANTINE, exit_condition="new seal")
+    await move(served, LifecycleTrigger.QUARANTINE, exit_condition="new seal")
     assert await desired(agent) == action_pb2.ResolvedConfig()
     await declare_version(served, "2.0.0")
     assert await agent.hears_nothing_for(QUIET_S)

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from controller.fleet.revocation.entries import RevokedCaller
-from controller.fleet.revocation.targets import subject_of
+from controller.fleet.revocation.targets import revocation_subject
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import REVOCATION
 from souverix.agent.v1 import nodelink_pb2
@@ -42,7 +42,7 @@ class Guarded:
         spec.certificates.identity.principal = principal
         before = self.tree.made_at + timedelta(seconds=1)
         spec.certificates.identity.issued_before.FromDatetime(before.replace(microsecond=0))
-        subject = subject_of(spec.certificates)
+        subject = revocation_subject(spec.certificates)
         await self.served.submit(
             lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin")
         )

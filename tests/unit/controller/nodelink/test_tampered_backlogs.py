@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.lifecycle.stages import LifecycleTrigger
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RECONNECT_INCIDENT
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import Aspect
@@ -256,9 +256,9 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
     def release(proposal: Proposal) -> None:
         held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
         asked = TransitionRequest(
-            Trigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin"
+            LifecycleTrigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin"
         )
-        entered = transit(held, asked, proposal.wall_ms)
+        entered = apply_transition(held, asked, proposal.wall_ms)
         proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 
     await served.submit(release)

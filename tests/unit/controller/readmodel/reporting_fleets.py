@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 
 from controller.fleet.facts import timestamp
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
@@ -126,7 +126,9 @@ class ReportingFleet(RandomFleet):
         return aspect, report
 
     def _lifecycle(self) -> tuple[Aspect, Any]:
-        stage = self.chance.choice([Stage.ACTIVE] * 8 + [Stage.DEGRADED] * 3 + [*Stage])
+        stage = self.chance.choice(
+            [LifecycleStage.ACTIVE] * 8 + [LifecycleStage.DEGRADED] * 3 + [*LifecycleStage]
+        )
         return LIFECYCLE, lifecycle_pb2.LifecycleState(
             phase=stage.phase, state=stage.state, expire_time=self._time()
         )

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.revisions.edits import write_policy
-from controller.fleet.revocation.nodes import revocation_of
+from controller.fleet.revocation.nodes import build_node_revocation
 from controller.fleet.twin.history import Histories
 from controller.readmodel import live_columns
 from controller.readmodel.changes import Changes
@@ -359,7 +359,9 @@ async def test_a_revocation_just_before_the_end_counts_in_the_next_life(tmp_path
     await life.write()
     before = contents(life.live.columns)
     node, domain = next((node, row.domain) for node, row in before.items() if row)
-    key, spec = revocation_of(fleet.state, domain, f"nodes/{node}", "lost", fleet.controller.now_ms)
+    key, spec = build_node_revocation(
+        fleet.state, domain, f"nodes/{node}", "lost", fleet.controller.now_ms
+    )
     fleet.controller.submit(lambda p: p.write(*key, spec, principal="user:a"))
     life.follow()
     life = Life(await life.end(), fleet.controller)

@@ -11,7 +11,7 @@ import pytest
 from controller.features.nodes.reads import whole_node
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import timestamp
-from controller.fleet.revocation.targets import subject_of
+from controller.fleet.revocation.targets import revocation_subject
 from controller.fleet.supply.hardware import check_hardware, keep_first_hardware
 from controller.fleet.trust_score import Doubt, trust_with
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
@@ -69,7 +69,7 @@ class Scene:
 
     def revoke(self, domain: str, **kind: Any) -> None:
         spec = revocation_pb2.RevocationSpec(certificates=kind)
-        subject = subject_of(spec.certificates)
+        subject = revocation_subject(spec.certificates)
         self.region.submit(
             lambda p: p.write(domain, subject, aspects.REVOCATION, spec, principal="user:a")
         )

@@ -13,7 +13,7 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.nodes.writes import NodeWrites
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.rpc.rules.table import RULES, ruled_aspects
 from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
 from federation.events.aspects import (
@@ -72,7 +72,7 @@ async def restore(zone: CutOffZone, request: Any, caller: Caller) -> Any:
     return await zone.here.api.restore_conflict_value(request, caller)
 
 
-def stage(entered: Stage, **fields: Any) -> lifecycle_pb2.LifecycleState:
+def stage(entered: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleState:
     return lifecycle_pb2.LifecycleState(phase=entered.phase, state=entered.state, **fields)
 
 
@@ -129,7 +129,11 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
         artifact_pb2.ArtifactSpec(version="1", measurements={}),
         artifact_pb2.ArtifactSpec(version="1"),
     ),
-    "lifecycle": (NODE, stage(Stage.ACTIVE), stage(Stage.QUARANTINED, requires_attestation=True)),
+    "lifecycle": (
+        NODE,
+        stage(LifecycleStage.ACTIVE),
+        stage(LifecycleStage.QUARANTINED, requires_attestation=True),
+    ),
 }
 
 
@@ -180,7 +184,9 @@ async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) ->
 
 async def test_an_operator_does_not_take_a_decommissioning_back(zone: CutOffZone) -> None:
     key = Key(ZONE, NODE, LIFECYCLE)
-    request = await zone.lose(key, stage(Stage.ACTIVE), stage(Stage.DECOMMISSIONING_EMERGENCY))
+    request = await zone.lose(
+        key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY)
+    )
     with pytest.raises(AccessDenied, match="taking a decommissioning back"):
         await restore(zone, request, OPERATOR)
     request.controller = zone.here.name

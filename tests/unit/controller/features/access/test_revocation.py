@@ -229,7 +229,7 @@ async def test_only_who_runs_the_domain_may_revoke(controller: Controller) -> No
 async def test_a_domain_holds_so_many_and_what_is_revoked_can_be_again(
     controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(entries, "MAX_IN_FORCE", 2)
+    monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", 2)
     for name in ("n1", "n2"):
         await revoke(controller, of_node(name))
     code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))

@@ -43,7 +43,7 @@ from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.history import Histories
@@ -101,7 +101,7 @@ class Node:
     def link(self, mode: Any, **fields: Any) -> None:
         self.put(LINK_STATE, connectivity_pb2.LinkState(mode=mode, **fields))
 
-    def enter(self, stage: Stage, since_ms: int = START_MS, **fields: Any) -> None:
+    def enter(self, stage: LifecycleStage, since_ms: int = START_MS, **fields: Any) -> None:
         fields |= {"phase": stage.phase, "last_transition_time": timestamp(since_ms)}
         self.put(LIFECYCLE, lifecycle_pb2.LifecycleState(state=stage.state, **fields))
 
@@ -175,7 +175,7 @@ def ms(duration_s: float) -> int:
 def test_a_node_that_is_new_or_fine_has_no_problem(node: Node) -> None:
     assert node.check() == CheckResult()
     node.link(Mode.LIVE)
-    node.enter(Stage.ACTIVE)
+    node.enter(LifecycleStage.ACTIVE)
     node.report(report_time=timestamp(START_MS))
     assert node.check() == CheckResult()
 
@@ -244,7 +244,7 @@ def test_health_by_report_and_by_lifecycle(node: Node) -> None:
     found = node.only(NODE_UNHEALTHY)
     assert (found.severity, found.message) == (Severity.HIGH, "health FAILED: disk")
     node.report(runtime={"health": "RUNTIME_HEALTH_UNKNOWN"})
-    node.enter(Stage.DEGRADED, 7, reason="fan")
+    node.enter(LifecycleStage.DEGRADED, 7, reason="fan")
     found = node.only(NODE_UNHEALTHY)
     assert (found.since_ms, found.message) == (7, "phase DEGRADED: fan")
     node.report(runtime={"health": "RUNTIME_HEALTH_OK"})
@@ -376,22 +376,26 @@ def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
     assert node.kinds() == {NODE_DRIFT}, "no update was to change that"
     (stuck,) = report("STUCK")
     assert (stuck.severity, stuck.since_ms) == (Severity.HIGH, START_MS)
-    node.enter(Stage.UPDATE)
+    node.enter(LifecycleStage.UPDATE)
     assert node.kinds() == set()
 
 
 def test_quarantine_says_why_and_how_to_leave_it_and_hides_drift_and_health(node: Node) -> None:
     node.desire("2.0.0")
     node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
-    node.enter(Stage.QUARANTINED, 3, reason="firmware differs", exit_condition="firmware 2.1.3")
+    node.enter(
+        LifecycleStage.QUARANTINED, 3, reason="firmware differs", exit_condition="firmware 2.1.3"
+    )
     found = node.only(NODE_QUARANTINED)
     assert found.since_ms == 3
     assert "firmware differs" in found.message
     assert "firmware 2.1.3" in found.message
 
 
-@pytest.mark.parametrize("stage", [stage for stage in Stage if stage not in IN_SERVICE])
-def test_a_node_that_somebody_works_on_needs_no_attention(node: Node, stage: Stage) -> None:
+@pytest.mark.parametrize("stage", [stage for stage in LifecycleStage if stage not in IN_SERVICE])
+def test_a_node_that_somebody_works_on_needs_no_attention(
+    node: Node, stage: LifecycleStage
+) -> None:
     node.desire("2.0.0")
     node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
     for _ in range(LIMITS.flaps):
@@ -402,9 +406,9 @@ def test_a_node_that_somebody_works_on_needs_no_attention(node: Node, stage: Sta
 
 
 def test_maintenance_beyond_its_end(node: Node) -> None:
-    node.enter(Stage.MAINTENANCE_SCHEDULED)
+    node.enter(LifecycleStage.MAINTENANCE_SCHEDULED)
     assert node.check() == CheckResult()
-    node.enter(Stage.MAINTENANCE_SCHEDULED, expire_time=timestamp(START_MS + 5))
+    node.enter(LifecycleStage.MAINTENANCE_SCHEDULED, expire_time=timestamp(START_MS + 5))
     assert node.check() == CheckResult((), START_MS + 5)
     assert node.only(MAINTENANCE_OVERDUE, START_MS + 5).since_ms == START_MS + 5
 
@@ -412,12 +416,16 @@ def test_maintenance_beyond_its_end(node: Node) -> None:
 @pytest.mark.parametrize(
     ("stage", "kind", "limit_s"),
     [
-        (Stage.UPDATE, UPDATE_STUCK, LIMITS.update_stuck_after_s),
-        (Stage.DECOMMISSIONING_GRACEFUL, DECOMMISSION_STUCK, LIMITS.decommission_stuck_after_s),
+        (LifecycleStage.UPDATE, UPDATE_STUCK, LIMITS.update_stuck_after_s),
+        (
+            LifecycleStage.DECOMMISSIONING_GRACEFUL,
+            DECOMMISSION_STUCK,
+            LIMITS.decommission_stuck_after_s,
+        ),
     ],
 )
 def test_stages_that_last_too_long(
-    node: Node, stage: Stage, kind: AttentionKind, limit_s: float
+    node: Node, stage: LifecycleStage, kind: AttentionKind, limit_s: float
 ) -> None:
     began_ms = START_MS - ms(limit_s)
     node.enter(stage, began_ms)
@@ -426,7 +434,7 @@ def test_stages_that_last_too_long(
 
 
 def test_a_wipe_that_is_not_confirmed_is_raised_at_once(node: Node) -> None:
-    node.enter(Stage.DECOMMISSIONING_EMERGENCY, 5, wipe_not_confirmed=True)
+    node.enter(LifecycleStage.DECOMMISSIONING_EMERGENCY, 5, wipe_not_confirmed=True)
     found = node.only(WIPE_NOT_CONFIRMED)
     assert (found.since_ms, found.severity) == (5, Severity.HIGH)
 
@@ -448,7 +456,7 @@ def test_a_refused_agent_is_shown_in_every_stage_until_it_is_resolved(node: Node
     found = node.only(NODE_AGENT_REJECTED)
     assert (found.since_ms, found.severity) == (START_MS - 5, Severity.HIGH)
     assert found.message.endswith("WRONG_KEY, key ab")
-    node.enter(Stage.RETIRED)
+    node.enter(LifecycleStage.RETIRED)
     assert node.only(NODE_AGENT_REJECTED)
     incident.resolve_time.CopyFrom(timestamp(START_MS))
     node.put(RECONNECT_INCIDENT, incident)
@@ -474,12 +482,16 @@ def test_a_clock_that_is_off_is_told_from_a_report_that_came_late(
 def test_a_failed_attestation_is_shown_whoever_works_on_the_node(node: Node) -> None:
     finding = {"register": "agent.program", "reason": "FINDING_REASON_BASELINE_MISMATCH"}
     node.attest("FAILED", transition_time=timestamp(5), findings=[finding])
-    for stage in (Stage.ACTIVE, Stage.MAINTENANCE_SCHEDULED, Stage.UPDATE):
+    for stage in (
+        LifecycleStage.ACTIVE,
+        LifecycleStage.MAINTENANCE_SCHEDULED,
+        LifecycleStage.UPDATE,
+    ):
         node.enter(stage)
         found = node.only(ATTESTATION_FAILED)
         assert (found.severity, found.since_ms) == (Severity.HIGH, 5)
         assert "agent.program BASELINE_MISMATCH" in found.message
-    node.enter(Stage.RETIRED)
+    node.enter(LifecycleStage.RETIRED)
     assert node.kinds() == set()
 
 
@@ -487,7 +499,7 @@ def test_a_node_in_service_that_must_attest_and_is_not_verified(node: Node) -> N
     node.attest("EXPIRED", transition_time=timestamp(7))
     found = node.only(ATTESTATION_MISSING)
     assert (found.severity, found.since_ms) == (Severity.MEDIUM, 7)
-    node.enter(Stage.MAINTENANCE_SCHEDULED)
+    node.enter(LifecycleStage.MAINTENANCE_SCHEDULED)
     assert node.kinds() == set()
 
 

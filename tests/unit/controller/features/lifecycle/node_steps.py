@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
@@ -31,7 +31,7 @@ async def submit(controller: Controller, *decisions: Callable[[Proposal], object
 
 
 def create(proposal: Proposal, node: str) -> None:
-    provisioning = lifecycle_pb2.LifecycleState(phase=Stage.PROVISIONING.phase)
+    provisioning = lifecycle_pb2.LifecycleState(phase=LifecycleStage.PROVISIONING.phase)
     for aspect, body in (
         ("existence", facts_pb2.Existence(exists=True)),
         ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
@@ -56,14 +56,14 @@ def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
     report(proposal, node, health)
 
 
-def move(proposal: Proposal, node: str, transition: Trigger, **brought: Any) -> None:
+def move(proposal: Proposal, node: str, transition: LifecycleTrigger, **brought: Any) -> None:
     key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
     winner = proposal.winner(key)
     asked = TransitionRequest(transition, "by hand", decided_by="user:alice", **brought)
-    entered = transit(winner.body() if winner else None, asked, proposal.wall_ms)
+    entered = apply_transition(winner.body() if winner else None, asked, proposal.wall_ms)
     proposal.write(*key, entered, principal="user:alice")
 
 
-def stage(controller: Controller, node: str = "n1") -> Stage:
+def stage(controller: Controller, node: str = "n1") -> LifecycleStage:
     winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", LIFECYCLE))
-    return stage_of(winner.body() if winner is not None else None)
+    return get_lifecycle_stage(winner.body() if winner is not None else None)

@@ -10,7 +10,7 @@ import pytest
 
 from controller.features.lifecycle import decommissioning
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
-from controller.fleet.lifecycle.stages import Stage, Trigger
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger
 from controller.fleet.revocation import entries
 from federation.events import aspects
 from federation.events.aspects import COMMAND, DELIVERY
@@ -37,7 +37,7 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     monkeypatch.setattr(decommissioning, "POLL_INTERVAL_S", 0.3)
     async with root_served(tmp_path) as served:
         await submit(served, lambda p: create(p, "n1"))
-        await submit(served, lambda p: move(p, "n1", Trigger.BEGIN_DECOMMISSION))
+        await submit(served, lambda p: move(p, "n1", LifecycleTrigger.BEGIN_DECOMMISSION))
         leader_task = DecommissionReconciler(served.replica)
         task = asyncio.create_task(leader_task.run(served.replica.journal()))
         yield served
@@ -68,14 +68,14 @@ async def answer(controller: Controller, number: int, state: str, **output: str)
 
 
 def confirm(step: lifecycle_pb2.DecommissionStep) -> Callable[[Proposal], None]:
-    return lambda p: move(p, "n1", Trigger.CONFIRM_DECOMMISSION_STEP, step=step)
+    return lambda p: move(p, "n1", LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, step=step)
 
 
 async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Controller) -> None:
     await answer(controller, 1, "SUCCEEDED")
     await answer(controller, 2, "SUCCEEDED", digest="sha256:12")
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
-    await until(lambda: stage(controller) is Stage.RETIRED)
+    await until(lambda: stage(controller) is LifecycleStage.RETIRED)
     reasons = [
         write.body().reason
         for write in controller.replica.histories.of("nodes/n1", aspects.LIFECYCLE)
@@ -90,10 +90,10 @@ async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Control
 async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Controller) -> None:
     await answer(controller, 1, "REJECTED")
     await controller.clock.advance(seconds=10)
-    assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
+    assert stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
     assert len(commands(controller)) == 1
     await submit(controller, confirm(MOVED), confirm(EXPORTED))
-    await until(lambda: stage(controller) is Stage.RETIRED)
+    await until(lambda: stage(controller) is LifecycleStage.RETIRED)
 
 
 async def test_certificates_are_revoked_if_the_domain_has_room(
@@ -101,13 +101,13 @@ async def test_certificates_are_revoked_if_the_domain_has_room(
 ) -> None:
     revocations = controller.replica.revocations
     controller.replica.credentials = ReloadedCredentials(certificate_tree.controller(ROOT))
-    room = entries.MAX_IN_FORCE
-    monkeypatch.setattr(entries, "MAX_IN_FORCE", 0)
+    room = entries.MAX_ACTIVE_REVOCATIONS
+    monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", 0)
     await submit(controller, confirm(MOVED), confirm(EXPORTED))
     await controller.clock.advance(seconds=10)
-    assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
-    monkeypatch.setattr(entries, "MAX_IN_FORCE", room)
-    await until(lambda: stage(controller) is Stage.RETIRED)
+    assert stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
+    monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", room)
+    await until(lambda: stage(controller) is LifecycleStage.RETIRED)
     revoked = revocations.in_force(ROOT, "revocations/identity-node-n1")
     assert revoked is not None
     assert revoked.reason == "the node is decommissioned"

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from controller.features.lifecycle.quarantine import QuarantineReconciler
-from controller.fleet.lifecycle.stages import Stage, Trigger
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, lifecycle_pb2, node_pb2
@@ -54,7 +54,7 @@ async def rule(controller: Controller, **rules: Any) -> None:
 def serve(proposal: Proposal, node: str, health: Any = node_pb2.RUNTIME_HEALTH_OK) -> None:
     """Puts a node in service that reports a health."""
     appear(proposal, node)
-    for transition in (Trigger.ENROLL, Trigger.ACTIVATE):
+    for transition in (LifecycleTrigger.ENROLL, LifecycleTrigger.ACTIVATE):
         move(proposal, node, transition)
     report(proposal, node, health)
 
@@ -70,8 +70,8 @@ def drift(proposal: Proposal, node: str) -> None:
 async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED), partial(serve, node="n2"))
     await rule(controller, failed_after=SOON)
-    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
-    assert stage(controller, "n2") is Stage.ACTIVE
+    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
+    assert stage(controller, "n2") is LifecycleStage.ACTIVE
     entered: lifecycle_pb2.LifecycleState = LIFECYCLE.require(
         controller.replica.state, ROOT, "nodes/n1"
     )
@@ -92,9 +92,9 @@ async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controll
     await submit(controller, partial(serve, node="n1"), partial(drift, node="n1"))
     await rule(controller, drift_score=6, drift_after=SOON)
     await controller.clock.advance(seconds=10)
-    assert stage(controller, "n1") is Stage.ACTIVE
+    assert stage(controller, "n1") is LifecycleStage.ACTIVE
     await rule(controller, drift_score=5, drift_after=SOON)
-    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
+    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
 
 
 async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(
@@ -104,16 +104,16 @@ async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(
     await controller.clock.advance(seconds=10)
     await rule(controller, drift_score=1, failed_after=LATE)
     await controller.clock.advance(seconds=10)
-    assert stage(controller, "n1") is Stage.ACTIVE
+    assert stage(controller, "n1") is LifecycleStage.ACTIVE
 
 
 async def test_a_released_node_is_judged_by_new_reports(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await rule(controller, failed_after=SOON)
-    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
-    release = Trigger.RELEASE_FROM_QUARANTINE
+    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
+    release = LifecycleTrigger.RELEASE_FROM_QUARANTINE
     await submit(controller, lambda p: move(p, "n1", release))
     await controller.clock.advance(seconds=10)
-    assert stage(controller, "n1") is Stage.ACTIVE
+    assert stage(controller, "n1") is LifecycleStage.ACTIVE
     await submit(controller, lambda p: report(p, "n1", FAILED))
-    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
+    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)

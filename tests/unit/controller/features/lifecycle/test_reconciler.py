@@ -15,7 +15,7 @@ import pytest
 from controller.config.sections import DomainLifecycleSection, LifecycleSection
 from controller.errors.exceptions import JournalClosed
 from controller.features.lifecycle.reconciler import LifecycleReconciler
-from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from federation.events.aspects import LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2
@@ -60,16 +60,16 @@ async def moving(controller: Controller, section: LifecycleSection) -> AsyncIter
         await asyncio.gather(task, return_exceptions=True)
 
 
-def went(controller: Controller, node: str = "n1") -> list[Stage]:
+def went(controller: Controller, node: str = "n1") -> list[LifecycleStage]:
     writes = controller.replica.histories.of(f"nodes/{node}", LIFECYCLE)
-    return [stage_of(write.body()) for write in writes]
+    return [get_lifecycle_stage(write.body()) for write in writes]
 
 
 async def passed(controller: Controller) -> None:
     """Waits until the reconciler has looked at all that was written before: a newcomer written now is active."""
     node = f"witness-{controller.replica.state.next_offset}"
     await submit(controller, lambda p: appear(p, node))
-    await until(lambda: stage(controller, node) is Stage.ACTIVE)
+    await until(lambda: stage(controller, node) is LifecycleStage.ACTIVE)
 
 
 async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
@@ -78,14 +78,14 @@ async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
     async with moving(controller, PATIENT):
         await submit(controller, lambda p: create(p, "n1"))
         await passed(controller)
-        assert stage(controller) is Stage.PROVISIONING
+        assert stage(controller) is LifecycleStage.PROVISIONING
         await submit(controller, lambda p: link(p, "n1"))
-        await until(lambda: stage(controller) is Stage.ENROLLED)
+        await until(lambda: stage(controller) is LifecycleStage.ENROLLED)
         await submit(controller, lambda p: report(p, "n1", DEGRADED))
         await passed(controller)
-        assert stage(controller) is Stage.ENROLLED
+        assert stage(controller) is LifecycleStage.ENROLLED
         await submit(controller, lambda p: report(p, "n1"))
-        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
     last = controller.replica.histories.of("nodes/n1", LIFECYCLE)[-1]
     assert last.principal == last.body().decided_by == "controller:global-control"
     assert last.body().reason == "its agent reports: health OK"
@@ -98,19 +98,23 @@ async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Controller)
             some = nodes[first : first + 250]
             await submit(controller, *(partial(appear, node=node) for node in some))
         written = controller.replica.state.next_offset
-        await until(lambda: all(stage(controller, node) is Stage.ACTIVE for node in nodes))
+        await until(lambda: all(stage(controller, node) is LifecycleStage.ACTIVE for node in nodes))
         assert controller.replica.state.next_offset - written <= 200
-    assert went(controller, "n7") == [Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE]
+    assert went(controller, "n7") == [
+        LifecycleStage.PROVISIONING,
+        LifecycleStage.ENROLLED,
+        LifecycleStage.ACTIVE,
+    ]
 
 
 async def test_health_degrades_a_node_and_brings_it_back(controller: Controller) -> None:
     async with moving(controller, AT_ONCE):
         await submit(controller, lambda p: appear(p, "n1"))
-        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
         await submit(controller, lambda p: report(p, "n1", DEGRADED))
-        await until(lambda: stage(controller) is Stage.DEGRADED)
+        await until(lambda: stage(controller) is LifecycleStage.DEGRADED)
         await submit(controller, lambda p: report(p, "n1"))
-        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
 
 
 async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
@@ -122,20 +126,22 @@ async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
     end_ms = time.time_ns() // 1_000_000 + 3_600_000
     async with moving(controller, AT_ONCE):
         await submit(controller, *(partial(appear, node=node) for node in ("n1", "away")))
-        await until(lambda: {stage(controller, n) for n in ("n1", "away")} == {Stage.ACTIVE})
+        await until(
+            lambda: {stage(controller, n) for n in ("n1", "away")} == {LifecycleStage.ACTIVE}
+        )
 
         def decide(proposal: Proposal) -> None:
             for node in ("n1", "away"):
-                move(proposal, node, Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
+                move(proposal, node, LifecycleTrigger.ENTER_MAINTENANCE, expire_ms=end_ms)
                 report(proposal, node, DEGRADED)
             link(proposal, "away", AUTONOMOUS)
 
         await submit(controller, decide)
-        leave = Trigger.LEAVE_MAINTENANCE
+        leave = LifecycleTrigger.LEAVE_MAINTENANCE
         await submit(controller, *(partial(move, node=n, transition=leave) for n in ("n1", "away")))
-        assert stage(controller) is Stage.ACTIVE
-        await until(lambda: stage(controller) is Stage.DEGRADED)
-        assert stage(controller, "away") is Stage.ACTIVE
+        assert stage(controller) is LifecycleStage.ACTIVE
+        await until(lambda: stage(controller) is LifecycleStage.DEGRADED)
+        assert stage(controller, "away") is LifecycleStage.ACTIVE
 
 
 async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
@@ -143,7 +149,7 @@ async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
 ) -> None:
     async with moving(controller, PATIENT):
         await submit(controller, lambda p: appear(p, "n1"))
-        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
         await submit(controller, lambda p: report(p, "n1", DEGRADED))
         await passed(controller)
     async with moving(controller, AT_ONCE):
@@ -152,18 +158,22 @@ async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
         )
         await submit(controller, lambda p: report(p, "n1"), lambda p: link(p, "n1"))
         await passed(controller)
-    assert went(controller) == [Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE]
+    assert went(controller) == [
+        LifecycleStage.PROVISIONING,
+        LifecycleStage.ENROLLED,
+        LifecycleStage.ACTIVE,
+    ]
 
 
 async def test_the_next_leader_finds_what_this_one_left(controller: Controller) -> None:
     await submit(controller, lambda p: appear(p, "n1"))
     async with moving(controller, PATIENT):
-        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
         await submit(controller, lambda p: report(p, "n1", DEGRADED))
         await passed(controller)
-        assert stage(controller) is Stage.ACTIVE
+        assert stage(controller) is LifecycleStage.ACTIVE
     async with moving(controller, AT_ONCE):
-        await until(lambda: stage(controller) is Stage.DEGRADED)
+        await until(lambda: stage(controller) is LifecycleStage.DEGRADED)
 
 
 async def test_a_superseded_leader_moves_nothing(controller: Controller) -> None:
@@ -184,13 +194,15 @@ async def test_a_superseded_leader_moves_nothing(controller: Controller) -> None
 async def test_what_people_decide_stands(controller: Controller) -> None:
     async with moving(controller, AT_ONCE):
         await submit(controller, *(partial(appear, node=n) for n in ("n1", "n2", "n3")))
-        await until(lambda: all(stage(controller, n) is Stage.ACTIVE for n in ("n1", "n2", "n3")))
+        await until(
+            lambda: all(stage(controller, n) is LifecycleStage.ACTIVE for n in ("n1", "n2", "n3"))
+        )
         end_ms = time.time_ns() // 1_000_000 + 3_600_000
 
         def decide(proposal: Proposal) -> None:
-            move(proposal, "n1", Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
-            move(proposal, "n2", Trigger.QUARANTINE, exit_condition="new seal")
-            move(proposal, "n3", Trigger.DEGRADE)
+            move(proposal, "n1", LifecycleTrigger.ENTER_MAINTENANCE, expire_ms=end_ms)
+            move(proposal, "n2", LifecycleTrigger.QUARANTINE, exit_condition="new seal")
+            move(proposal, "n3", LifecycleTrigger.DEGRADE)
             for node in ("n1", "n2"):
                 report(proposal, node, DEGRADED)
             report(proposal, "n3")
@@ -198,15 +210,17 @@ async def test_what_people_decide_stands(controller: Controller) -> None:
         await submit(controller, decide)
         await passed(controller)
         await passed(controller)
-    assert stage(controller, "n1") is Stage.MAINTENANCE_SCHEDULED
-    assert stage(controller, "n2") is Stage.QUARANTINED
-    assert stage(controller, "n3") is Stage.DEGRADED
+    assert stage(controller, "n1") is LifecycleStage.MAINTENANCE_SCHEDULED
+    assert stage(controller, "n2") is LifecycleStage.QUARANTINED
+    assert stage(controller, "n3") is LifecycleStage.DEGRADED
 
 
 async def test_a_domain_may_leave_enrollment_to_people(controller: Controller) -> None:
     own = DomainLifecycleSection(domain=ROOT, enrollment="by-operator")
     async with moving(controller, LifecycleSection(domains=(own,))):
         await submit(controller, lambda p: appear(p, "n1"))
-        await submit(controller, lambda p: appear(p, "n2"), lambda p: move(p, "n2", Trigger.ENROLL))
-        await until(lambda: stage(controller, "n2") is Stage.ACTIVE)
-    assert stage(controller) is Stage.PROVISIONING
+        await submit(
+            controller, lambda p: appear(p, "n2"), lambda p: move(p, "n2", LifecycleTrigger.ENROLL)
+        )
+        await until(lambda: stage(controller, "n2") is LifecycleStage.ACTIVE)
+    assert stage(controller) is LifecycleStage.PROVISIONING

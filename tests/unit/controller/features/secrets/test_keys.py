@@ -13,7 +13,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from controller.features.secrets.reconciler import SecretKeyReconciler
-from controller.fleet.secret_keys import exclusions, present_key, published_key, wrapped_key
+from controller.fleet.secret_keys import (
+    count_exclusions,
+    current_secret_key,
+    published_key,
+    wrapped_key,
+)
 from controller.pki.domain_keys import DomainKeys
 from controller.pki.secret_delivery import SecretDelivery
 from controller.pki.signing import Ed25519Signer
@@ -52,7 +57,7 @@ async def key_of(place: Controller, domain: str) -> secret_pb2.SecretKey:
         secret_pb2.RequestSecretKeyRequest(domain=domain), metadata=PRINCIPAL
     )
     key: secret_pb2.SecretKey = await until(
-        lambda: present_key(place.state, domain), f"the key of {domain}"
+        lambda: current_secret_key(place.state, domain), f"the key of {domain}"
     )
     return key
 
@@ -221,7 +226,7 @@ async def test_after_a_new_grant_the_stolen_seed_opens_no_new_key(tree: Tree) ->
         controller=zone.name, reason="stolen", public_key=granted.public_key
     )
     await tree["a"].stub.RevokeController(revocation, metadata=PRINCIPAL)
-    await until(lambda: exclusions(root.state, "global"), "the revocation")
+    await until(lambda: count_exclusions(root.state, "global"), "the revocation")
     with suppress(RebuildRequired):  # The news can come before it serves.
         await zone.start()
     await until(zone.host.failure.done, "the news of its revocation")
@@ -237,7 +242,7 @@ async def test_no_revocation_in_a_region_keeps_the_root_from_making_a_key(tree: 
     root = tree["global"]
     seal = facts_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation=2**32 - 1)
     await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_SEALED), seal)
-    await until(lambda: exclusions(root.state, "global"), "the revocation")
+    await until(lambda: count_exclusions(root.state, "global"), "the revocation")
     revocation = signing_key_pb2.RevokeControllerRequest(controller="a-control", reason="stolen")
     await root.stub.RevokeController(revocation, metadata=PRINCIPAL)
     assert (await key_of(root, "global")).generation == incarnation_block(seal.incarnation) + 1

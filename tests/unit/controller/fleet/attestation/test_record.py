@@ -22,8 +22,8 @@ from controller.fleet.attestation.record import (
 )
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence, Integrity
-from controller.fleet.lifecycle.stages import Stage, Trigger
-from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger
+from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attestation_pb2, lifecycle_pb2
 from tests.unit.controller.fleet.attestation.attestations import (
@@ -151,16 +151,16 @@ def test_silence_is_recorded_of_a_node_that_never_attested() -> None:
 @pytest.mark.parametrize(
     ("on_failure", "is_fresh", "stage", "isolates"),
     [
-        (QUARANTINE, True, Stage.ACTIVE, True),
-        (QUARANTINE, True, Stage.PROVISIONING, True),
-        (QUARANTINE, False, Stage.ACTIVE, False),
-        (ATTENTION, True, Stage.ACTIVE, False),
-        (QUARANTINE, True, Stage.QUARANTINED, False),
-        (QUARANTINE, True, Stage.RETIRED, False),
+        (QUARANTINE, True, LifecycleStage.ACTIVE, True),
+        (QUARANTINE, True, LifecycleStage.PROVISIONING, True),
+        (QUARANTINE, False, LifecycleStage.ACTIVE, False),
+        (ATTENTION, True, LifecycleStage.ACTIVE, False),
+        (QUARANTINE, True, LifecycleStage.QUARANTINED, False),
+        (QUARANTINE, True, LifecycleStage.RETIRED, False),
     ],
 )
 def test_a_failure_quarantines_where_the_domain_has_it_so(
-    on_failure: int, is_fresh: bool, stage: Stage, isolates: bool
+    on_failure: int, is_fresh: bool, stage: LifecycleStage, isolates: bool
 ) -> None:
     entry = record(verified(), came(2), NOW_MS + 1)
     lived = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
@@ -181,32 +181,36 @@ def quarantined() -> lifecycle_pb2.LifecycleState:
         entry, None, expected("r", on_failure=QUARANTINE), is_fresh=True, principal="c"
     )
     assert asked is not None
-    return transit(None, asked, NOW_MS + 1)
+    return apply_transition(None, asked, NOW_MS + 1)
 
 
 def release(**fields: Any) -> TransitionRequest:
-    return TransitionRequest(Trigger.RELEASE_FROM_QUARANTINE, "mended", **fields)
+    return TransitionRequest(LifecycleTrigger.RELEASE_FROM_QUARANTINE, "mended", **fields)
 
 
 def test_release_needs_a_verification_since_or_an_override() -> None:
     held = quarantined()
     for too_early_ms in (None, NOW_MS, NOW_MS + 1):
         with pytest.raises(WrongState, match="not verified since"):
-            transit(held, release(verified_ms=too_early_ms), NOW_MS + 9)
-    freed = transit(held, release(verified_ms=NOW_MS + 2), NOW_MS + 9)
-    assert (freed.phase, freed.requires_attestation) == (Stage.ACTIVE.phase, False)
-    assert transit(held, release(overrides_attestation=True), NOW_MS + 9).phase == freed.phase
+            apply_transition(held, release(verified_ms=too_early_ms), NOW_MS + 9)
+    freed = apply_transition(held, release(verified_ms=NOW_MS + 2), NOW_MS + 9)
+    assert (freed.phase, freed.requires_attestation) == (LifecycleStage.ACTIVE.phase, False)
+    assert (
+        apply_transition(held, release(overrides_attestation=True), NOW_MS + 9).phase == freed.phase
+    )
 
 
 def test_release_from_another_quarantine_asks_for_no_attestation() -> None:
-    asked = TransitionRequest(Trigger.QUARANTINE, "bad seal", exit_condition="a new one")
-    held = transit(None, asked, NOW_MS)
-    assert transit(held, release(), NOW_MS + 1).phase == Stage.ACTIVE.phase
+    asked = TransitionRequest(LifecycleTrigger.QUARANTINE, "bad seal", exit_condition="a new one")
+    held = apply_transition(None, asked, NOW_MS)
+    assert apply_transition(held, release(), NOW_MS + 1).phase == LifecycleStage.ACTIVE.phase
 
 
 def test_an_override_belongs_to_a_release() -> None:
     with pytest.raises(InvalidWrite, match="override_attestation"):
-        transit(None, TransitionRequest(Trigger.ENROLL, overrides_attestation=True), NOW_MS)
+        apply_transition(
+            None, TransitionRequest(LifecycleTrigger.ENROLL, overrides_attestation=True), NOW_MS
+        )
 
 
 def test_what_a_node_measured_fills_no_log() -> None:

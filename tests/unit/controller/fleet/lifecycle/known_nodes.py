@@ -6,9 +6,9 @@ from typing import Any
 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.evidence import (
-    NodeFacts,
+    LifecycleEvidence,
 )
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.stages import LifecycleStage
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tests.components import running_app
 
@@ -17,12 +17,12 @@ FAILED = node_pb2.RUNTIME_HEALTH_FAILED
 
 
 def known(
-    stage: Stage,
+    stage: LifecycleStage,
     mode: Any = Mode.LIVE,
     health: Any = OK,
     stamps: tuple[int, int, int] = (1, 2, 3),
     **recorded: Any,
-) -> NodeFacts:
+) -> LifecycleEvidence:
     """Facts by stage, mode and health; `stamps` are those of stage, link and report."""
     link = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
     report, report_stamp = node_pb2.ActualState(), 0
@@ -31,4 +31,4 @@ def known(
         report = node_pb2.ActualState(components=running_app("1.2.3"), runtime=runtime)
         report_stamp = stamps[2]
     state = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, **recorded)
-    return NodeFacts(state, stamps[0], 1, link, stamps[1], report, report_stamp)
+    return LifecycleEvidence(state, stamps[0], 1, link, stamps[1], report, report_stamp)

@@ -9,101 +9,118 @@ import pytest
 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.evidence import (
-    ADMITTED,
+    ADMITTED_MODES,
     BY_OPERATOR,
-    CURRENT,
+    CURRENT_REPORT_MODES,
     Automation,
-    NodeFacts,
-    counts_later,
+    LifecycleEvidence,
     immediate_transitions,
     is_stable,
     pending_transition,
+    will_report_become_current,
 )
-from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, Trigger, stage_of
+from controller.fleet.lifecycle.stages import (
+    TRANSITIONS,
+    LifecycleStage,
+    LifecycleTrigger,
+    get_lifecycle_stage,
+)
 from souverix.v1 import node_pb2
 from tests.unit.controller.fleet.lifecycle.known_nodes import FAILED, OK, known
 
-T = Trigger
+T = LifecycleTrigger
 DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
 HEALTHS: list[Any] = [None, *node_pb2.RuntimeHealth.values(), 99]
-BY_HEALTH: dict[str, Any] = {"decided_by": "controller:c", "previous_phase": Stage.ACTIVE.phase}
+BY_HEALTH: dict[str, Any] = {
+    "decided_by": "controller:c",
+    "previous_phase": LifecycleStage.ACTIVE.phase,
+}
 
 
-def at_once(facts: NodeFacts, **automation: Any) -> list[Trigger]:
+def at_once(facts: LifecycleEvidence, **automation: Any) -> list[LifecycleTrigger]:
     return [asked.transition for asked in immediate_transitions(facts, Automation(**automation))]
 
 
-def lean(facts: NodeFacts, **automation: Any) -> Trigger | None:
+def lean(facts: LifecycleEvidence, **automation: Any) -> LifecycleTrigger | None:
     towards = pending_transition(facts, Automation(**automation))
     return towards.transition if towards is not None else None
 
 
 def test_every_stage_by_every_evidence() -> None:
-    for case in itertools.product(Stage, [None, *Mode], HEALTHS):
+    for case in itertools.product(LifecycleStage, [None, *Mode], HEALTHS):
         stage, mode, health = case
         facts = known(stage, mode, health, **BY_HEALTH)
-        serves = mode in CURRENT and health in (OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
+        serves = mode in CURRENT_REPORT_MODES and health in (
+            OK,
+            node_pb2.RUNTIME_HEALTH_UNSPECIFIED,
+        )
         expected = []
-        if stage is Stage.PROVISIONING and mode in ADMITTED:
+        if stage is LifecycleStage.PROVISIONING and mode in ADMITTED_MODES:
             expected = [T.ENROLL, T.ACTIVATE] if serves else [T.ENROLL]
-        elif stage is Stage.ENROLLED and serves:
+        elif stage is LifecycleStage.ENROLLED and serves:
             expected = [T.ACTIVATE]
         assert at_once(facts) == expected, case
         towards = None
-        if stage is Stage.ACTIVE and mode in CURRENT and health in (DEGRADED, FAILED):
+        if (
+            stage is LifecycleStage.ACTIVE
+            and mode in CURRENT_REPORT_MODES
+            and health in (DEGRADED, FAILED)
+        ):
             towards = T.DEGRADE
-        elif stage is Stage.DEGRADED and mode in CURRENT and health == OK:
+        elif stage is LifecycleStage.DEGRADED and mode in CURRENT_REPORT_MODES and health == OK:
             towards = T.RECOVER
         assert lean(facts) == towards, case
         if is_stable(facts.recorded, facts.report):
-            assert not any((expected, towards, counts_later(facts))), case
+            assert not any((expected, towards, will_report_become_current(facts))), case
 
 
 def test_every_move_is_one_of_the_table() -> None:
-    at = stage_of(known(Stage.PROVISIONING).recorded)
-    for asked in immediate_transitions(known(Stage.PROVISIONING), Automation()):
+    at = get_lifecycle_stage(known(LifecycleStage.PROVISIONING).recorded)
+    for asked in immediate_transitions(known(LifecycleStage.PROVISIONING), Automation()):
         at = TRANSITIONS[at, asked.transition].to
-    assert at is Stage.ACTIVE
-    assert (Stage.ACTIVE, T.DEGRADE) in TRANSITIONS
-    assert (Stage.DEGRADED, T.RECOVER) in TRANSITIONS
+    assert at is LifecycleStage.ACTIVE
+    assert (LifecycleStage.ACTIVE, T.DEGRADE) in TRANSITIONS
+    assert (LifecycleStage.DEGRADED, T.RECOVER) in TRANSITIONS
 
 
 def test_reasons_tell_the_evidence() -> None:
-    enroll, activate = immediate_transitions(known(Stage.PROVISIONING), Automation())
+    enroll, activate = immediate_transitions(known(LifecycleStage.PROVISIONING), Automation())
     assert enroll.reason == "its agent was admitted: LIVE, first_contact"
     assert activate.reason == "its agent reports: health OK, app 1.2.3"
-    towards = pending_transition(known(Stage.ACTIVE, health=FAILED), Automation(degrade_after_s=5))
+    towards = pending_transition(
+        known(LifecycleStage.ACTIVE, health=FAILED), Automation(degrade_after_s=5)
+    )
     assert towards is not None
     assert (towards.after_s, towards.reason) == (5, "health FAILED for 5 s: disk full")
 
 
 def test_what_is_older_than_the_stage_speaks_for_nothing() -> None:
-    assert at_once(known(Stage.PROVISIONING, stamps=(5, 2, 3))) == []
-    assert at_once(known(Stage.PROVISIONING, stamps=(5, 6, 3))) == [T.ENROLL]
-    assert lean(known(Stage.ACTIVE, health=DEGRADED, stamps=(5, 2, 3))) is None
-    assert lean(known(Stage.DEGRADED, stamps=(5, 2, 3), **BY_HEALTH)) is None
+    assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 2, 3))) == []
+    assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 6, 3))) == [T.ENROLL]
+    assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED, stamps=(5, 2, 3))) is None
+    assert lean(known(LifecycleStage.DEGRADED, stamps=(5, 2, 3), **BY_HEALTH)) is None
 
 
 def test_a_node_enrolled_by_hand_is_activated_by_a_report_since_it_was_provisioned() -> None:
-    assert at_once(known(Stage.ENROLLED, stamps=(5, 2, 3))) == [T.ACTIVATE]
-    assert at_once(known(Stage.ENROLLED, stamps=(5, 2, 1))) == []
+    assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 3))) == [T.ACTIVATE]
+    assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 1))) == []
 
 
 @pytest.mark.parametrize(
     "decided",
     [
-        {"decided_by": "user:alice", "previous_phase": Stage.ACTIVE.phase},
-        {"decided_by": "controller:c", "previous_phase": Stage.UPDATE.phase},
+        {"decided_by": "user:alice", "previous_phase": LifecycleStage.ACTIVE.phase},
+        {"decided_by": "controller:c", "previous_phase": LifecycleStage.UPDATE.phase},
         {},
     ],
 )
 def test_only_what_health_decided_is_undone_by_health(decided: dict[str, Any]) -> None:
-    assert lean(known(Stage.DEGRADED, **decided)) is None
+    assert lean(known(LifecycleStage.DEGRADED, **decided)) is None
 
 
 def test_what_is_left_to_operators_is_not_moved() -> None:
-    facts = known(Stage.PROVISIONING)
+    facts = known(LifecycleStage.PROVISIONING)
     assert at_once(facts, enrollment=BY_OPERATOR) == []
     assert at_once(facts, activation=BY_OPERATOR) == [T.ENROLL]
-    assert at_once(known(Stage.ENROLLED), enrollment=BY_OPERATOR) == [T.ACTIVATE]
-    assert lean(known(Stage.ACTIVE, health=DEGRADED), health=BY_OPERATOR) is None
+    assert at_once(known(LifecycleStage.ENROLLED), enrollment=BY_OPERATOR) == [T.ACTIVATE]
+    assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED), health=BY_OPERATOR) is None

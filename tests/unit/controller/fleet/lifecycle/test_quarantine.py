@@ -9,8 +9,13 @@ from typing import Any
 import pytest
 
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.lifecycle.quarantine import DRIFT_AFTER_S, Breach, quarantine, tolerated_s
-from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.lifecycle.quarantine import (
+    DRIFT_AFTER_S,
+    Breach,
+    grace_period_s,
+    quarantine_for_breach,
+)
+from controller.fleet.lifecycle.stages import LifecycleStage
 from souverix.v1 import domain_pb2
 from tests.unit.controller.fleet.lifecycle.known_nodes import FAILED, OK, known
 
@@ -31,30 +36,44 @@ def test_without_a_rule_a_breach_is_tolerated_for_ever(
     rules: dict[str, Any], drift_s: float, failed_s: float
 ) -> None:
     given = domain_pb2.QuarantineRules(**rules)
-    assert tolerated_s(given, Breach.DRIFT_TOO_HIGH) == drift_s
-    assert tolerated_s(given, Breach.HEALTH_FAILED) == failed_s
+    assert grace_period_s(given, Breach.DRIFT_TOO_HIGH) == drift_s
+    assert grace_period_s(given, Breach.HEALTH_FAILED) == failed_s
 
 
 def test_the_reason_and_the_exit_condition_name_the_breach() -> None:
-    failed = quarantine(known(Stage.DEGRADED, health=FAILED), RULES, Breach.HEALTH_FAILED, 0)
+    failed = quarantine_for_breach(
+        known(LifecycleStage.DEGRADED, health=FAILED), RULES, Breach.HEALTH_FAILED, 0
+    )
     assert failed is not None
     assert failed.reason == "health FAILED for 1800 s: disk full"
-    drifting = quarantine(known(Stage.ACTIVE), RULES, Breach.DRIFT_TOO_HIGH, 25)
+    drifting = quarantine_for_breach(known(LifecycleStage.ACTIVE), RULES, Breach.DRIFT_TOO_HIGH, 25)
     assert drifting is not None
     assert drifting.reason == "drift score 20 or more for 3600 s, now 25"
     assert drifting.exit_condition == "its drift score is below 20"
 
 
 def test_facts_that_no_longer_show_the_breach_lead_nowhere() -> None:
-    assert quarantine(known(Stage.ACTIVE, health=OK), RULES, Breach.HEALTH_FAILED, 25) is None
-    assert quarantine(known(Stage.ACTIVE, health=FAILED), RULES, Breach.DRIFT_TOO_HIGH, 19) is None
-    away = known(Stage.ACTIVE, Mode.AUTONOMOUS, FAILED)
-    assert quarantine(away, RULES, Breach.HEALTH_FAILED, 0) is None
+    assert (
+        quarantine_for_breach(
+            known(LifecycleStage.ACTIVE, health=OK), RULES, Breach.HEALTH_FAILED, 25
+        )
+        is None
+    )
+    assert (
+        quarantine_for_breach(
+            known(LifecycleStage.ACTIVE, health=FAILED), RULES, Breach.DRIFT_TOO_HIGH, 19
+        )
+        is None
+    )
+    away = known(LifecycleStage.ACTIVE, Mode.AUTONOMOUS, FAILED)
+    assert quarantine_for_breach(away, RULES, Breach.HEALTH_FAILED, 0) is None
 
 
 def test_a_report_from_before_an_operators_decision_does_not_undo_it() -> None:
     stamps = (9, 2, 3)
-    released = known(Stage.ACTIVE, health=FAILED, stamps=stamps, decided_by="user:alice")
-    assert quarantine(released, RULES, Breach.HEALTH_FAILED, 0) is None
-    degraded = known(Stage.DEGRADED, health=FAILED, stamps=stamps, decided_by="controller:c")
-    assert quarantine(degraded, RULES, Breach.HEALTH_FAILED, 0) is not None
+    released = known(LifecycleStage.ACTIVE, health=FAILED, stamps=stamps, decided_by="user:alice")
+    assert quarantine_for_breach(released, RULES, Breach.HEALTH_FAILED, 0) is None
+    degraded = known(
+        LifecycleStage.DEGRADED, health=FAILED, stamps=stamps, decided_by="controller:c"
+    )
+    assert quarantine_for_breach(degraded, RULES, Breach.HEALTH_FAILED, 0) is not None

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION, takes_command
+from controller.fleet.lifecycle.stages import (
+    ISOLATED,
+    TRANSITIONS,
+    LifecycleStage,
+    LifecycleTrigger,
+    get_lifecycle_stage,
+)
+from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION, accepts_command
 from souverix.v1 import lifecycle_pb2
 
-S, T = Stage, Trigger
+S, T = LifecycleStage, LifecycleTrigger
 
 _SERVICE = {
     T.ENTER_MAINTENANCE: S.MAINTENANCE_SCHEDULED,
@@ -28,7 +34,7 @@ _MAINTENANCE = {
 }
 
 #: Where transitions lead; what is not here is refused.
-EXPECTED: dict[Stage, dict[Trigger, Stage]] = {
+EXPECTED: dict[LifecycleStage, dict[LifecycleTrigger, LifecycleStage]] = {
     S.PROVISIONING: {T.ENROLL: S.ENROLLED, **_BEFORE_SERVICE, **_OUT},
     S.ENROLLED: {T.ACTIVATE: S.ACTIVE, **_BEFORE_SERVICE, **_OUT},
     S.ACTIVE: {T.BEGIN_UPDATE: S.UPDATE, T.DEGRADE: S.DEGRADED, **_SERVICE, **_OUT},
@@ -59,9 +65,9 @@ EXPECTED: dict[Stage, dict[Trigger, Stage]] = {
 }
 
 
-@pytest.mark.parametrize("stage", Stage)
-def test_every_stage_by_every_transition(stage: Stage) -> None:
-    transitions = {trigger: TRANSITIONS.get((stage, trigger)) for trigger in Trigger}
+@pytest.mark.parametrize("stage", LifecycleStage)
+def test_every_stage_by_every_transition(stage: LifecycleStage) -> None:
+    transitions = {trigger: TRANSITIONS.get((stage, trigger)) for trigger in LifecycleTrigger}
     assert {t: transition.to for t, transition in transitions.items() if transition} == EXPECTED[
         stage
     ]
@@ -72,35 +78,35 @@ def test_every_edge_says_why_and_nothing_leads_out_of_the_end() -> None:
     left = {
         before for (before, _), transition in TRANSITIONS.items() if transition.to is not before
     }
-    assert left == set(Stage) - {Stage.RETIRED}
+    assert left == set(LifecycleStage) - {LifecycleStage.RETIRED}
 
 
 def test_transitions_and_phases_are_those_of_the_contract() -> None:
     values = lifecycle_pb2.LifecycleTransition.items()
     words = {v: n.removeprefix("LIFECYCLE_TRANSITION_") for n, v in values if v}
-    assert words == {t.value: t.name for t in Trigger}
+    assert words == {t.value: t.name for t in LifecycleTrigger}
     phases = {v for v in lifecycle_pb2.LifecyclePhase.values() if v}
-    assert phases == {stage.phase for stage in Stage}
+    assert phases == {stage.phase for stage in LifecycleStage}
 
 
-@pytest.mark.parametrize("stage", Stage)
-def test_a_recorded_state_is_found_again(stage: Stage) -> None:
+@pytest.mark.parametrize("stage", LifecycleStage)
+def test_a_recorded_state_is_found_again(stage: LifecycleStage) -> None:
     recorded = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
-    assert stage_of(recorded) is stage
+    assert get_lifecycle_stage(recorded) is stage
 
 
 def test_states_this_version_does_not_tell_apart_count_as_their_phase() -> None:
-    assert stage_of(None) is Stage.PROVISIONING
+    assert get_lifecycle_stage(None) is LifecycleStage.PROVISIONING
     unheard = lifecycle_pb2.LifecycleState(
         phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE, state="AUTONOMOUS_BUFFERING"
     )
-    assert stage_of(unheard) is Stage.ACTIVE
+    assert get_lifecycle_stage(unheard) is LifecycleStage.ACTIVE
     newer = lifecycle_pb2.LifecycleState(phase=99)  # type: ignore[arg-type]
-    assert stage_of(newer) is Stage.QUARANTINED
+    assert get_lifecycle_stage(newer) is LifecycleStage.QUARANTINED
 
 
-@pytest.mark.parametrize("stage", Stage)
-def test_isolated_nodes_take_only_commands_that_look(stage: Stage) -> None:
+@pytest.mark.parametrize("stage", LifecycleStage)
+def test_isolated_nodes_take_only_commands_that_look(stage: LifecycleStage) -> None:
     recorded = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
-    assert takes_command(recorded, "apply_config") == (stage not in ISOLATED)
-    assert all(takes_command(recorded, action) for action in ALLOWED_IN_ISOLATION)
+    assert accepts_command(recorded, "apply_config") == (stage not in ISOLATED)
+    assert all(accepts_command(recorded, action) for action in ALLOWED_IN_ISOLATION)

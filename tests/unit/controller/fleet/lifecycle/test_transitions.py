@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.lifecycle.stages import Stage, Trigger
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger
 from controller.fleet.lifecycle.transitions import (
     CHECKLIST,
     MAX_MAINTENANCE_S,
     TransitionRequest,
-    expired,
-    transit,
+    apply_transition,
+    end_expired_maintenance,
 )
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import lifecycle_pb2, supply_chain_pb2
@@ -20,10 +20,10 @@ from souverix.v1 import lifecycle_pb2, supply_chain_pb2
 NOW_MS = 1_700_000_000_000
 HOUR_MS = 3_600_000
 UNHEARD_STEP: Any = 99
-T = Trigger
+T = LifecycleTrigger
 
 
-def at(stage: Stage, **fields: Any) -> lifecycle_pb2.LifecycleState:
+def at(stage: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleState:
     return lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, **fields)
 
 
@@ -31,7 +31,7 @@ def test_a_transition_keeps_where_it_came_from_why_and_who() -> None:
     asked = TransitionRequest(
         T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a"
     )
-    entered = transit(at(Stage.MAINTENANCE_SCHEDULED), asked, NOW_MS)
+    entered = apply_transition(at(LifecycleStage.MAINTENANCE_SCHEDULED), asked, NOW_MS)
     assert entered.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
     assert entered.previous_phase == lifecycle_pb2.LIFECYCLE_PHASE_UPDATING
     assert entered.previous_state == "MAINTENANCE_SCHEDULED"
@@ -42,7 +42,7 @@ def test_a_transition_keeps_where_it_came_from_why_and_who() -> None:
 
 def test_an_illegal_transition_names_the_legal_ones() -> None:
     with pytest.raises(WrongState, match="ENROLL") as refused:
-        transit(at(Stage.PROVISIONING), TransitionRequest(T.ACTIVATE), NOW_MS)
+        apply_transition(at(LifecycleStage.PROVISIONING), TransitionRequest(T.ACTIVATE), NOW_MS)
     assert refused.value.metadata["state"] == "PROVISIONING"
     assert refused.value.metadata["legal"].split(", ") == [
         "ENROLL",
@@ -52,7 +52,7 @@ def test_an_illegal_transition_names_the_legal_ones() -> None:
         "REPLACE_HARDWARE",
     ]
     with pytest.raises(WrongState, match="legal there: CONFIRM_DECOMMISSION_STEP"):
-        transit(at(Stage.RETIRED), TransitionRequest(T.ACTIVATE), NOW_MS)
+        apply_transition(at(LifecycleStage.RETIRED), TransitionRequest(T.ACTIVATE), NOW_MS)
 
 
 @pytest.mark.parametrize(
@@ -76,30 +76,38 @@ def test_an_illegal_transition_names_the_legal_ones() -> None:
 )
 def test_what_a_transition_must_bring_is_named(asked: TransitionRequest, field: str) -> None:
     with pytest.raises(InvalidWrite) as refused:
-        transit(at(Stage.ACTIVE), asked, NOW_MS)
+        apply_transition(at(LifecycleStage.ACTIVE), asked, NOW_MS)
     assert refused.value.metadata["field"] == field
 
 
 def test_a_graceful_decommissioning_goes_through_its_checklist() -> None:
-    state = transit(at(Stage.ACTIVE), TransitionRequest(T.BEGIN_DECOMMISSION, "old"), NOW_MS)
+    state = apply_transition(
+        at(LifecycleStage.ACTIVE), TransitionRequest(T.BEGIN_DECOMMISSION, "old"), NOW_MS
+    )
     for number, step in enumerate(CHECKLIST):
         with pytest.raises(WrongState) as early:
-            transit(state, TransitionRequest(T.RETIRE), NOW_MS)
+            apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS)
         assert len(early.value.metadata["missing"].split(",")) == len(CHECKLIST) - number
-        state = transit(state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
+        state = apply_transition(
+            state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS
+        )
         with pytest.raises(WrongState, match="already"):
-            transit(state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
-    retired = transit(state, TransitionRequest(T.RETIRE), NOW_MS)
+            apply_transition(
+                state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS
+            )
+    retired = apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS)
     assert retired.phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
     assert list(retired.completed_steps) == list(CHECKLIST)
 
 
 def test_an_emergency_needs_no_checklist() -> None:
-    state = transit(
-        at(Stage.ACTIVE), TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS
+    state = apply_transition(
+        at(LifecycleStage.ACTIVE),
+        TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"),
+        NOW_MS,
     )
     assert (
-        transit(state, TransitionRequest(T.RETIRE), NOW_MS).phase
+        apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS).phase
         == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
     )
 
@@ -109,39 +117,41 @@ def test_after_an_emergency_the_wipe_stays_open_until_it_is_confirmed() -> None:
         T.CONFIRM_DECOMMISSION_STEP, step=lifecycle_pb2.DECOMMISSION_STEP_WIPED
     )
     moved = TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=CHECKLIST[0])
-    state = transit(
-        at(Stage.ACTIVE), TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS
+    state = apply_transition(
+        at(LifecycleStage.ACTIVE),
+        TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"),
+        NOW_MS,
     )
     with pytest.raises(WrongState, match="only DECOMMISSION_STEP_WIPED"):
-        transit(state, moved, NOW_MS)
-    retired = transit(state, TransitionRequest(T.RETIRE), NOW_MS)
+        apply_transition(state, moved, NOW_MS)
+    retired = apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS)
     for each in (state, retired):
         assert each.wipe_not_confirmed
-        after = transit(each, wiped, NOW_MS)
+        after = apply_transition(each, wiped, NOW_MS)
         assert (after.phase, after.wipe_not_confirmed) == (each.phase, False)
         with pytest.raises(WrongState, match="once"):
-            transit(after, wiped, NOW_MS)
+            apply_transition(after, wiped, NOW_MS)
     with pytest.raises(WrongState, match="in an emergency"):
-        transit(at(Stage.DECOMMISSIONING_GRACEFUL), wiped, NOW_MS)
+        apply_transition(at(LifecycleStage.DECOMMISSIONING_GRACEFUL), wiped, NOW_MS)
 
 
 def test_maintenance_ends_by_itself_when_its_time_is_over() -> None:
     asked = TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + HOUR_MS)
-    state = transit(at(Stage.DEGRADED), asked, NOW_MS)
-    assert expired(state, NOW_MS + HOUR_MS - 1) is None
-    ended = expired(state, NOW_MS + HOUR_MS)
+    state = apply_transition(at(LifecycleStage.DEGRADED), asked, NOW_MS)
+    assert end_expired_maintenance(state, NOW_MS + HOUR_MS - 1) is None
+    ended = end_expired_maintenance(state, NOW_MS + HOUR_MS)
     assert ended is not None
     assert ended.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
     assert not ended.HasField("expire_time")
     assert "expired" in ended.reason
-    assert expired(ended, NOW_MS + 2 * HOUR_MS) is None
-    assert expired(None, NOW_MS) is None
+    assert end_expired_maintenance(ended, NOW_MS + 2 * HOUR_MS) is None
+    assert end_expired_maintenance(None, NOW_MS) is None
 
 
 def test_replaced_hardware_is_kept_in_the_history() -> None:
     old = supply_chain_pb2.HardwareIdentity(serial="HW-1")
     new = supply_chain_pb2.HardwareIdentity(serial="HW-2")
     asked = TransitionRequest(T.REPLACE_HARDWARE, "broken board", hardware=new, old_hardware=old)
-    entered = transit(at(Stage.MAINTENANCE_UNSCHEDULED), asked, NOW_MS)
+    entered = apply_transition(at(LifecycleStage.MAINTENANCE_UNSCHEDULED), asked, NOW_MS)
     assert entered.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
     assert entered.replaced_hardware == old

@@ -7,7 +7,12 @@ import itertools
 import pytest
 
 from controller.fleet.revocation.entries import MAX_CALLERS, Revocations, RevokedCallers
-from controller.fleet.revocation.targets import Issued, is_subject, subject_of, subject_of_identity
+from controller.fleet.revocation.targets import (
+    CertificateRef,
+    identity_subject,
+    is_revocation_subject,
+    revocation_subject,
+)
 from federation.errors import InvalidWrite
 from federation.events.aspects import KEY_GRANT, REVOCATION
 from federation.events.identifiers import Dot, Key, Lane, StreamId
@@ -46,7 +51,7 @@ def state_revocation(
         spec.expire_time.seconds = expire_s
     by.submit(
         lambda p: p.write(
-            domain, subject_of(spec.certificates), REVOCATION, spec, principal="user:a"
+            domain, revocation_subject(spec.certificates), REVOCATION, spec, principal="user:a"
         )
     )
 
@@ -63,7 +68,7 @@ def test_of_concurrent_statements_the_latest_time_counts_in_any_order() -> None:
             index = Revocations(controller.state, Clock())
             assert index.find((), "region-a", "node:n1", 199) is not None
             assert index.find((), "region-a", "node:n1", 200) is None
-            entry = index.in_force("region-a", subject_of_identity("node:n1"))
+            entry = index.in_force("region-a", identity_subject("node:n1"))
             assert entry is not None
             assert entry.expire_ms == 2_000_000
 
@@ -72,7 +77,7 @@ def test_of_concurrent_statements_the_latest_time_counts_in_any_order() -> None:
 def test_a_zone_cannot_weaken_the_revocation_of_an_ancestor(*, zone_writes_first: bool) -> None:
     root = root_controller()
     zone = controller_below(root, "zone-control", "zone")
-    key = Key("zone", subject_of_identity("node:n1"), REVOCATION)
+    key = Key("zone", identity_subject("node:n1"), REVOCATION)
     expired = revocation_pb2.RevocationSpec(expire_time={"seconds": 1})
     all_root_writes = (Dot(root.identity.origin, 10**9),)
     zone.submit(lambda p: p.write(*key, expired, principal="", context=all_root_writes))
@@ -132,7 +137,7 @@ def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(d
 def test_it_follows_commits_as_it_reads_them_after_a_restart() -> None:
     root = root_controller()
     index = Revocations(root.state, Clock())
-    certificate = Issued(ROOT, ONE, "1f")
+    certificate = CertificateRef(ROOT, ONE, "1f")
     assert index.find((certificate,), ROOT, NOBODY, 0) is None
     state_revocation(root, ROOT)
     assert root.last_applied is not None
@@ -213,7 +218,7 @@ def test_a_value_that_contradicts_its_subject_takes_nothing_back() -> None:
     subject = f"revocations/sha256-{ONE}"
     root.submit(lambda p: p.write(ROOT, subject, REVOCATION, other, principal="user:a"))
     index = Revocations(root.state, Clock())
-    assert index.find((Issued(ROOT, ONE, "1f"),), ROOT, NOBODY, 0) is not None
+    assert index.find((CertificateRef(ROOT, ONE, "1f"),), ROOT, NOBODY, 0) is not None
 
 
 @pytest.mark.parametrize(
@@ -221,14 +226,14 @@ def test_a_value_that_contradicts_its_subject_takes_nothing_back() -> None:
     [f"revocations/sha256-{ONE}", "revocations/serial-1f", "revocations/identity-node-Edge_7.a-b"],
 )
 def test_subjects_are_told_from_others(subject: str) -> None:
-    assert is_subject(subject)
+    assert is_revocation_subject(subject)
     for false in (
         subject + "/x",
         subject.replace("revocations", "bindings"),
         subject[:-1] + "é",
         "",
     ):
-        assert not is_subject(false)
+        assert not is_revocation_subject(false)
 
 
 def test_what_names_nothing_is_refused() -> None:
@@ -244,10 +249,10 @@ def test_what_names_nothing_is_refused() -> None:
     )
     for certificates in (*made, revocation_pb2.RevokedCertificates()):
         with pytest.raises(InvalidWrite):
-            subject_of(certificates)
+            revocation_subject(certificates)
     for principal in ("", "node:", "node:a b", "ca:region-a", "edge-7", "node:" + "a" * 129):
         with pytest.raises(InvalidWrite):
-            subject_of_identity(principal)
+            identity_subject(principal)
 
 
 def test_callers_remembered_are_bounded_and_those_that_were_silent_longest_go() -> None:

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from controller.fleet.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, LIVES_HERE, MAY_MOVE
+from controller.fleet.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, IS_HOME, MAY_TRANSITION
 from controller.fleet.twin.history import MAX_TRANSITIONS
 from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
@@ -80,9 +80,9 @@ async def test_marks_say_what_passes_over_all_nodes_look_for(path: Path, log: Lo
     await again.open()
     marks = [again.state.table.mark(ROOT, f"nodes/n{number}") for number in range(3)]
     assert marks == [
-        LIVES_HERE | EXPIRES | MAY_MOVE,
-        LIVES_HERE | HAS_BLOBS,
-        HAS_LINK | MAY_MOVE,
+        IS_HOME | EXPIRES | MAY_TRANSITION,
+        IS_HOME | HAS_BLOBS,
+        HAS_LINK | MAY_TRANSITION,
     ]
     await again.store.close()
 
