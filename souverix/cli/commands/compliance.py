@@ -114,7 +114,7 @@ def get_compliance(
     souverixctl get compliance
     souverixctl get compliance region-a --policy base --tag lab
     """
-    domain = projections.one_target(target, domain).removeprefix("domains/")
+    domain = projections.resolve_target(target, domain).removeprefix("domains/")
     domains = fetch_domains(session, domain, limit, **selected)
     request = build_node_list_request(domains, domain, True, NONCOMPLIANT_FILTER, selected)
     request.order_by = "compliance_score"

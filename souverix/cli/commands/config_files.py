@@ -15,8 +15,12 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.declarations import read_declarations
-from souverix.cli.commands.fleet_changes import plan
-from souverix.cli.commands.supply.payloads import digest_of, download_to, release_files
+from souverix.cli.commands.fleet_changes import plan_changes
+from souverix.cli.commands.supply.payloads import (
+    compute_file_digest,
+    download_payload,
+    read_release_files,
+)
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError, Refused
@@ -57,7 +61,7 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
     releases, output = {"": ReleaseFiles()}, session.output
     for archive in archives:
         with Path(archive).open("rb") as file:
-            releases[digest_of(archive)] = release_files(file, archive)
+            releases[compute_file_digest(archive)] = read_release_files(file, archive)
     files, errors, _ = _render_files(session, request, releases)
     if path is not None:
         for error in errors:
@@ -97,7 +101,7 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
 
 
 def _add_changes(session: Session, request: policy_pb2.PreviewNodeRequest, path: Path) -> None:
-    for change in plan(session, *read_declarations(path), prune=False, take_over=True):
+    for change in plan_changes(session, *read_declarations(path), prune=False, take_over=True):
         after = change.after
         if change.kind.noun == "policy":
             request.policies.add(name=after.name, spec=after.spec)
@@ -146,14 +150,14 @@ def _render_files(
 def _download_release(session: Session, digest: str, release: str) -> ReleaseFiles:
     with TemporaryFile() as file:
         try:
-            download_to(session, digest, file)
+            download_payload(session, digest, file)
         except Refused as refused:
             raise ClientError(
                 f"failed to download the archive of {release}: {refused.message}",
                 "connect to the node's own controller, or pass a local copy with --payload",
             ) from refused
         file.seek(0)
-        return release_files(file, release)
+        return read_release_files(file, release)
 
 
 def _redact_secrets(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Computes the changes that make the fleet match its files."""
+"""Computes the changes needed to make the fleet match a set of resource files."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ from souverix.v1 import aspect_names, policy_pb2
 
 
 @dataclass(frozen=True)
-class Change:
-    """The creation, change or deletion of one resource."""
+class ResourceChange:
+    """A planned create, update or delete of one resource."""
 
     kind: Resource
     #: The current resource, or None if it does not exist.
     before: Any
     #: The desired resource, or None if it is to be deleted.
     after: Any
-    #: Why these files cannot make the change, or None if they can.
+    #: The error that prevents this change from being applied, if any.
     blocker: BadInput | None = None
 
     @property
@@ -55,18 +55,18 @@ class Change:
 
     @property
     def subject(self) -> str:
-        """The resource as people call it, such as "policy region-a/base"."""
+        """The resource's display name, such as "policy region-a/base"."""
         return f"{self.kind.noun} {options.short_name(self.name)}"
 
     @property
     def values(self) -> dict[str, dict[str, Any]]:
-        """The values before and after, by the paths of their fields. Those that do not exist are left out."""
+        """Maps each changed field path to its "before" and "after" values. A side is omitted if the field is unset."""
         by_path: dict[str, dict[str, Any]] = {}
         for side, resource in (("before", self.before), ("after", self.after)):
             if resource is not None:
                 for path, value in _leaf_values(declared_fields(self.kind, resource)):
                     by_path.setdefault(path, {})[side] = value
-        return {p: v for p, v in by_path.items() if len(v) == 1 or _differ(*v.values())}
+        return {p: v for p, v in by_path.items() if len(v) == 1 or _are_different(*v.values())}
 
     @property
     def closes_conflict(self) -> bool:
@@ -83,7 +83,7 @@ class Change:
 
     @property
     def request(self) -> Any:
-        """The request that makes the change. It fails if somebody else has changed the resource meanwhile."""
+        """The request that applies the change. It carries the etag, so it fails after a concurrent modification."""
         if self.after is None:
             return self.kind.request("Delete", name=self.before.name, etag=self.before.etag)
         if self.before is None and self.kind not in SINGLETONS:
@@ -92,7 +92,7 @@ class Change:
             policy = self.kind.message(name=self.name, etag=self.after.etag, spec=self.after.spec)
             return self.kind.request("Update", policy=policy, update_mask={"paths": ["spec"]})
         request = self.kind.request("Update")
-        # A field of the spec is sent as a whole: its etag proves that the rest of it is unchanged.
+        # Send each changed top-level spec field in full. The etag guarantees that no other edit is overwritten.
         names = {".".join(path.split(".")[:2]) for path in self.values}
         request.update_mask.FromJsonString(",".join(sorted(names)))
         changed = getattr(request, self.kind.field)
@@ -101,122 +101,145 @@ class Change:
         return request
 
 
-def _differ(before: Any, after: Any) -> bool:
-    # In Python, True equals 1.
+def _are_different(before: Any, after: Any) -> bool:
+    # Compare as JSON, because `True == 1` in Python.
     return json.dumps(before, sort_keys=True) != json.dumps(after, sort_keys=True)
 
 
 def _leaf_values(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict) and value:
-        for name, each in value.items():
-            yield from _leaf_values(each, f"{path}.{name}" if path else name)
+        for name, child in value.items():
+            yield from _leaf_values(child, f"{path}.{name}" if path else name)
     elif path:
         yield path, value
 
 
-def plan(
-    session: Session, owner: str, declared: Sequence[Declaration], *, prune: bool, take_over: bool
-) -> list[Change]:
-    """Returns what must be done so that the fleet is as declared, in order. Raises BadInput and Refused."""
+def plan_changes(
+    session: Session,
+    owner: str,
+    declarations: Sequence[Declaration],
+    *,
+    prune: bool,
+    take_over: bool,
+) -> list[ResourceChange]:
+    """Returns the changes that make the fleet match the declarations, in the order in which to apply them.
+
+    Args:
+        session: The CLI session.
+        owner: The owner declared in the files, or empty if there is none.
+        declarations: The declared resources, in dependency order.
+        prune: Whether to delete the owner's resources that are no longer declared.
+        take_over: Whether to allow changes to resources that have a different owner.
+
+    Raises:
+        BadInput: If `prune` is set without an owner.
+        Refused: If the controller rejects a read.
+    """
     if prune and not owner:
         raise BadInput(
-            "the files name no owner, so it is not known what --prune may delete",
+            "--prune requires the files to declare an owner",
             "add a file with a line such as `owner: network-team`, and apply it once",
         )
     changes = []
     with session.output.progress() as progress:
-        for each in progress.track(declared, description="comparing"):
-            before = _fetch_current(session, each)
-            after = each.applied_to(before)
-            if each.kind not in SINGLETONS and (new_owner := owner or get_owner(before)):
+        for declaration in progress.track(declarations, description="comparing"):
+            before = _fetch_current(session, declaration)
+            after = declaration.applied_to(before)
+            if declaration.kind not in SINGLETONS and (new_owner := owner or get_owner(before)):
                 after.spec.labels[OWNER_LABEL] = new_owner
-            blocker = _blocker(each.where, before, after, owner, take_over)
-            change = Change(each.kind, before, after, blocker)
+            blocker = _find_blocker(declaration.where, before, after, owner, take_over)
+            change = ResourceChange(declaration.kind, before, after, blocker)
             if before is None or change.values:
                 changes.append(change)
     if not prune:
         return changes
-    names = {each.resource.name for each in declared}
-    owned = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
-    for kind in reversed([each for each in KINDS.values() if each not in SINGLETONS]):
-        # Lists have domains after their parents, which must be deleted last.
-        resources = list(reversed(list_declared(session, kind, filter=owned)))
+    names = {declaration.resource.name for declaration in declarations}
+    owner_filter = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
+    for kind in reversed(
+        [candidate for candidate in KINDS.values() if candidate not in SINGLETONS]
+    ):
+        # Domains are listed parents first, but must be deleted children first.
+        resources = list(reversed(list_resources(session, kind, filter=owner_filter)))
         if kind is POLICIES:
-            resources.sort(key=precedence_of)
+            resources.sort(key=precedence_key)
         changes += [
-            Change(kind, resource, None)
+            ResourceChange(kind, resource, None)
             for resource in resources
             if get_owner(resource) == owner and resource.name not in names
         ]
     return changes
 
 
-def precedence_of(policy: policy_pb2.Policy) -> tuple[bool, int, str]:
+def precedence_key(policy: policy_pb2.Policy) -> tuple[bool, int, str]:
     """Returns a key that sorts the policies of one domain from the lowest precedence to the highest."""
     return policy.spec.enforced, policy.spec.priority, policy.id
 
 
-def count_nodes(session: Session, changes: Sequence[Change]) -> int | None:
-    """Returns how many existing nodes the changes can change, each counted once, or None if that is unknown."""
-    possible = [change for change in changes if not change.blocker]
-    names = {each.before.name for each in possible if each.kind is NODES and each.before}
+def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) -> int | None:
+    """Returns the number of distinct existing nodes that the changes can affect, or None if it is unknown."""
+    unblocked_changes = [change for change in changes if not change.blocker]
+    node_names = {
+        change.before.name for change in unblocked_changes if change.kind is NODES and change.before
+    }
     filters = defaultdict(list)
-    for change in possible:
+    for change in unblocked_changes:
         if changed := change.kind.changed_nodes(change.before, change.after):
             filters[changed.domain].append(changed.filter)
-    created = {each.after.name for each in possible if each.before is None}
+    created_names = {change.after.name for change in unblocked_changes if change.before is None}
     subtrees = [
-        Subtree(domain, any_of(each))
-        for domain, each in filters.items()
-        if f"domains/{domain}" not in created
+        Subtree(domain, any_of(node_filters))
+        for domain, node_filters in filters.items()
+        if f"domains/{domain}" not in created_names
     ]
     try:
         counts = {subtree: subtree.count(session) for subtree in subtrees}
         if None in counts.values():
             return None
         populated = [subtree for subtree in subtrees if counts[subtree]]
-        if len(populated) == 1 and not names:
+        if len(populated) == 1 and not node_names:
             return counts[populated[0]]
-        return len(names.union(*(subtree.names(session) for subtree in populated)))
+        return len(node_names.union(*(subtree.names(session) for subtree in populated)))
     except Refused:
         return None
 
 
-def _fetch_current(session: Session, declared: Declaration) -> Any:
-    """Returns the resource as it is, or None if it does not exist. Raises Refused."""
-    request = declared.kind.request("Get", name=declared.resource.name)
+def _fetch_current(session: Session, declaration: Declaration) -> Any:
+    """Fetches the live version of a declared resource, or returns None if it does not exist. Raises Refused."""
+    request = declaration.kind.request("Get", name=declaration.resource.name)
     try:
-        return getattr(session.connection.call(request), declared.kind.field)
+        return getattr(session.connection.call(request), declaration.kind.field)
     except Refused as refused:
         if refused.code is StatusCode.NOT_FOUND:
             return None
         raise
 
 
-def _blocker(where: str, before: Any, after: Any, owner: str, take_over: bool) -> BadInput | None:
-    """Returns why the files of this owner cannot make a change, or None if they can."""
-    present_owner = get_owner(before)
-    if present_owner not in ("", owner) and not take_over:
+def _find_blocker(
+    location: str, before: Any, after: Any, owner: str, take_over: bool
+) -> BadInput | None:
+    """Returns an error if the resource has a different owner or domain than the files declare, or None otherwise."""
+    current_owner = get_owner(before)
+    if current_owner not in ("", owner) and not take_over:
         return BadInput(
-            f"{where}: it belongs to {present_owner}",
-            f"change it in the files of {present_owner}, or use --take-over",
+            f"{location}: the resource is owned by {current_owner}",
+            f"change it in the files owned by {current_owner}, or use --take-over",
         )
     domain = getattr(after, "domain", "")
     if before is not None and domain != getattr(before, "domain", ""):
         return BadInput(
-            f"{where}: it is in {before.domain}, not in {domain}",
-            f"correct the file, or move it: souverixctl set placement {before.id} --domain {domain}",
+            f"{location}: the node is in domain {before.domain}, but the file specifies {domain}",
+            f"fix the file, or move the node: souverixctl set placement {before.id} --domain {domain}",
         )
     return None
 
 
-def list_declared(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
-    """Returns all resources of a kind, with their conflicts and the fields that files contain. Raises Refused."""
+def list_resources(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
+    """Lists all resources of a kind, with their declarable fields and conflicts. Raises Refused."""
     if kind in SINGLETONS:
-        domains = list_declared(session, KINDS["domain"], **fields)
+        domains = list_resources(session, KINDS["domain"], **fields)
         names = (options.full_name(kind.names, domain.id) for domain in domains)
         policies = (kind.fetch(session, name)[1] for name in names)
-        return [each for each in policies if each.spec.ByteSize()]
+        return [policy for policy in policies if policy.spec.ByteSize()]
     request = kind.request("List")
     mask = FieldMask(paths=["name", "id", "domain", "etag", *kind.writable])
     if "conflicted_aspects" in kind.message.DESCRIPTOR.fields_by_name:

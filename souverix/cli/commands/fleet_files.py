@@ -1,5 +1,6 @@
-"""The fleet as files: compares a directory with the fleet, applies it, and writes it
-(docs/how-to/manage-the-fleet-as-files.md).
+"""`souverixctl diff`, `apply` and `export`, which manage the fleet declaratively.
+
+See docs/how-to/manage-the-fleet-as-files.md.
 """
 
 from __future__ import annotations
@@ -21,9 +22,18 @@ from souverix.cli.commands.declarations import (
     serialize_resource,
 )
 from souverix.cli.commands.fleet.policies import POLICIES
-from souverix.cli.commands.fleet.policy_plan import plan_lines
-from souverix.cli.commands.fleet_changes import Change, count_nodes, list_declared, plan
-from souverix.cli.commands.fleet_rollouts import blockers_of, preview_of, unfinished_rollouts
+from souverix.cli.commands.fleet.policy_plan import format_plan
+from souverix.cli.commands.fleet_changes import (
+    ResourceChange,
+    count_affected_nodes,
+    list_resources,
+    plan_changes,
+)
+from souverix.cli.commands.fleet_rollouts import (
+    find_prune_blockers,
+    find_unfinished_rollouts,
+    preview_policy_change,
+)
 from souverix.cli.confirmation import FEW_NODES, confirm, yes_option
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
@@ -39,31 +49,31 @@ from souverix.v1 import rollout_pb2
 #: Maximum printed length of a value, in characters. Certificates and signatures are longer.
 MAX_VALUE_LENGTH = 120
 
-#: What is done with a resource, with its sign and colour.
-ACTIONS = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": ("-", "red")}
+#: The diff symbol and colour for each action.
+ACTION_STYLES = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": ("-", "red")}
 
 #: The kinds of resources, other than policies, that a plan depends on.
-_PLAN_INPUTS = [KINDS[each] for each in ("domain", "supplyPolicy", "artifact", "node")]
+_PLAN_INPUTS = [KINDS[key] for key in ("domain", "supplyPolicy", "artifact", "node")]
 
-#: The states that a rollout does not leave without a user's action.
-_STOPPED = (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED)
+#: The rollout states that require user action.
+_STOPPED_STATES = (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED)
 
 _diff_options = combined(
     option(
         "-f --file DIR",
-        "Directory with files in YAML or JSON, or one file. Hidden directories are left out.",
+        "A YAML or JSON file, or a directory of such files. Hidden directories are skipped.",
         "path",
         required=True,
         type=options.FILE,
     ),
     option(
         "--prune",
-        "Also delete resources that belong to the owner of the files, and are in no file any more. Default: nothing is"
-        " deleted.",
+        "Delete resources that belong to the files' owner but are no longer declared. By default, "
+        "nothing is deleted.",
     ),
     option(
         "--take-over",
-        "Also change resources of another owner. They then belong to the owner of these files.",
+        "Allow changes to resources that have a different owner, and take ownership of them.",
     ),
 )
 
@@ -72,20 +82,23 @@ _diff_options = combined(
 @_diff_options
 @option("--thorough", "Examine up to 4,000 distinct nodes for each plan. Default: 200.")
 def diff(session: Session, path: Path, prune: bool, take_over: bool, thorough: bool) -> None:
-    """Show what `apply` would change, field by field. Exit code 9: something would change; 0: nothing would.
+    """Show what `apply` would change, field by field.
 
-    Each changed policy is followed by its rollout plan. Policies that are degraded or still rolling out are listed
-    too. Exit code 11: nothing would change, but a rollout is paused or aborted.
+    Each changed policy is followed by its rollout plan. Policies that are degraded or still rolling out are also
+    listed.
+
+    The exit code is 0 if there are no changes, 9 if there are changes, and 11 if there are no changes but a rollout is
+    paused or aborted.
 
     \b
     souverixctl diff -f fleet/
     """
-    owner, declared = read_declarations(path)
-    changes = plan(session, owner, declared, prune=prune, take_over=take_over)
-    rollouts = _show(session, declared, changes, thorough=thorough)
+    owner, declarations = read_declarations(path)
+    changes = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
+    rollouts = _show_changes(session, declarations, changes, thorough=thorough)
     if changes:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
-    if any(each.state in _STOPPED for each in rollouts):
+    if any(rollout.state in _STOPPED_STATES for rollout in rollouts):
         raise click.exceptions.Exit(ExitCode.STOPPED)
 
 
@@ -94,18 +107,21 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool, thorough: b
 @yes_option
 @options.reason_of_calls
 def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool) -> None:
-    """Make the fleet match the files in a directory. It shows the changes first, as `diff` does.
+    """Make the fleet match the files in a directory. The changes are printed first, as with `diff`.
 
-    Each document is one resource, as `get … -o yaml` prints it. A policy document is the policy's whole spec. For other
-    resources, omitted fields stay as they are, and `null` removes a field. An etag in a file is ignored.
+    Each document declares one resource, in the format printed by `get … -o yaml`. A policy document replaces the
+    policy's entire spec. For other resources, omitted fields are left unchanged and `null` clears a field. Etags in
+    files are ignored.
 
-    A document such as `owner: network-team` names the owner of all resources in the files. They get the label
-    souverix/owner. --prune deletes only resources with this label, and files of other owners cannot change them.
-    A policy is pruned only when the other policies of its domain that declare the same components are complete.
-    The command waits neither for rollouts nor for such a prune, and they do not affect its exit code.
+    A document such as `owner: network-team` sets the owner of all resources in the files, which is recorded in the
+    souverix/owner label. --prune deletes only that owner's resources, and files with a different owner cannot change
+    them.
 
-    If somebody else changes a resource meanwhile, that resource is refused. The others are still applied, and the exit
-    code is 1. You can then repeat the command.
+    A policy is pruned only after the other policies in its domain that declare the same components have finished
+    rolling out. The command does not wait for rollouts or deferred prunes, and they do not affect its exit code.
+
+    If a resource is modified concurrently, its change is rejected, the other changes are still applied, and the exit
+    code is 1. It is safe to run the command again.
 
     \b
     souverixctl export fleet/
@@ -114,45 +130,45 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     souverixctl apply -f fleet/ --prune --yes   # in CI
     """
     output = session.output
-    owner, declared = read_declarations(path)
-    changes = plan(session, owner, declared, prune=prune, take_over=take_over)
-    _show(session, declared, changes)
+    owner, declarations = read_declarations(path)
+    changes = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
+    _show_changes(session, declarations, changes)
     if not changes:
         return
-    node_count = count_nodes(session, changes)
+    node_count = count_affected_nodes(session, changes)
     if node_count is None or node_count > FEW_NODES:
         confirm(session, node_count, {"yes": yes})
     elif sys.stdin.isatty() and not yes:
-        click.confirm(f"Make {counted(len(changes), 'change')}?", abort=True, err=True)
-    receipts, refusals, waiting = [], [], {}
+        click.confirm(f"Apply {counted(len(changes), 'change')}?", abort=True, err=True)
+    receipts, failures, deferred_prunes = [], [], {}
     pending = {change.name: change for change in changes}
     with output.progress() as progress:
         for change in progress.track(changes, description="applying"):
             try:
                 if change.blocker:
                     raise change.blocker
-                if blockers := blockers_of(session, change, pending.values()):
-                    waiting[change.subject] = blockers
+                if blockers := find_prune_blockers(session, change, pending.values()):
+                    deferred_prunes[change.subject] = blockers
                     continue
                 receipts.append(session.connection.call(change.request).receipt)
                 if not receipts[-1].arrival_pending:
                     del pending[change.name]
-            except ClientError as refusal:
-                refusals.append((change, refusal))
-    output.note(f"{counted(len(receipts), 'change')} made")
+            except ClientError as failure:
+                failures.append((change, failure))
+    output.note(f"{counted(len(receipts), 'change')} applied")
     warn_of_writes(session, receipts)
-    for subject, blockers in waiting.items():
-        output.warn(f"{subject}: {_waiting_to_prune(blockers)}; run `apply` again then")
-    for change, error in refusals:
-        verdict = "outcome unknown" if error.outcome_unknown else "not made"
-        output.note(f"{verdict}: {change.action} {change.subject}", "bold red")
+    for subject, blockers in deferred_prunes.items():
+        output.warn(f"{subject}: {_format_deferred_prune(blockers)}; run `apply` again afterwards")
+    for change, error in failures:
+        outcome = "outcome unknown" if error.outcome_unknown else "not applied"
+        output.note(f"{outcome}: {change.action} {change.subject}", "bold red")
         output.error(error)
-    if refusals:
-        is_unknown = any(error.outcome_unknown for _, error in refusals)
-        verdict = "may not have been made" if is_unknown else "could not be made"
+    if failures:
+        is_unknown = any(error.outcome_unknown for _, error in failures)
+        outcome = "may not have been applied" if is_unknown else "could not be applied"
         raise ClientError(
-            f"{len(refusals)} of {counted(len(changes), 'change')} {verdict}",
-            "remove the causes above, and repeat the command: it makes only what is missing",
+            f"{len(failures)} of {counted(len(changes), 'change')} {outcome}",
+            "fix the errors above and run the command again; only the remaining changes will be applied",
         )
 
 
@@ -160,48 +176,49 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
 @click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
 @options.scope_options
 def export(session: Session, directory: Path, domain: str | None, include_subtree: bool) -> None:
-    """Write the declared resources to files. Each has its own file, which `apply` accepts without a change.
+    """Export resources to files for use with `apply`.
 
-    The files are DIR/DOMAIN/domain.yaml, DIR/DOMAIN/nodes/NODE.yaml, DIR/DOMAIN/policies/ID.yaml and so on. Existing
-    files are replaced. Secrets stay encrypted. Jobs, endorsement keys and TPM manufacturers are not exported.
+    Each resource is written to its own file: DIR/DOMAIN/domain.yaml, DIR/DOMAIN/nodes/NODE.yaml,
+    DIR/DOMAIN/policies/ID.yaml and so on. Existing files are overwritten. Secrets stay encrypted. Jobs, endorsement
+    keys and TPM manufacturers are not exported.
 
     \b
     souverixctl export fleet/
     souverixctl export fleet/ --domain region-a
     """
-    written, domain_directories = set(), set()
+    written_files, domain_directories = set(), set()
     for kind in KINDS.values():
-        for resource in list_declared(
+        for resource in list_resources(
             session, kind, domain=domain, include_subtree=include_subtree
         ):
             path, document = serialize_resource(kind, resource)
             resource_domain = path.parts[0]
-            # Lists of domains also contain the domains directly below.
+            # A domain list always includes the direct children.
             if domain and not include_subtree and resource_domain != domain:
                 continue
             file = directory / path
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(f"{write_yaml(document)}\n", encoding="utf-8")
-            written.add(file)
+            written_files.add(file)
             domain_directories.add(directory / resource_domain)
-    session.output.note(f"{counted(len(written), 'file')} written to {directory}")
-    others = [
+    session.output.note(f"{counted(len(written_files), 'file')} written to {directory}")
+    extra_files = [
         f
         for resource_domain in sorted(domain_directories)
         for f in resource_domain.rglob("*.yaml")
-        if f not in written
+        if f not in written_files
     ]
-    if others:
+    if extra_files:
         session.output.warn(
-            f"{counted(len(others), 'file')} beside them did not come from this export, such as {others[0]}; `apply`"
-            " would create again what they describe"
+            f"found {counted(len(extra_files), 'file')} that this export did not write, such as "
+            f"{extra_files[0]}; `apply` would recreate any deleted resources declared there"
         )
 
 
-def _show(
+def _show_changes(
     session: Session,
-    declared: Sequence[Declaration],
-    changes: Sequence[Change],
+    declarations: Sequence[Declaration],
+    changes: Sequence[ResourceChange],
     *,
     thorough: bool = False,
 ) -> list[rollout_pb2.Rollout]:
@@ -212,71 +229,73 @@ def _show(
             output.warn(
                 f"changing {change.subject} would close its open conflict; see `souverixctl get conflicts --open`"
             )
-        fields, lines = _consequences(session, change, changes, thorough=thorough)
+        fields, lines = _preview_change(session, change, changes, thorough=thorough)
         documents.append(
             {"action": change.action, "resource": change.subject, "fields": change.values} | fields
         )
         if output.is_table:
-            sign, colour = ACTIONS[change.action]
+            sign, colour = ACTION_STYLES[change.action]
             output.line(styled(f"{sign} {change.subject}", colour))
-            for line in (*_field_lines(change), *lines):
+            for line in (*_format_field_changes(change), *lines):
                 output.line(f"    {line}")
-    rollouts = unfinished_rollouts(session, declared, changes)
+    rollouts = find_unfinished_rollouts(session, declarations, changes)
     if not output.is_table:
         output.document({"changes": documents, "rollouts": list(map(as_document, rollouts))})
         return rollouts
     for rollout in rollouts:
-        output.line(styled(f"! policy {scoped_id(rollout)}: {_describe(rollout)}", "yellow"))
+        output.line(
+            styled(f"! policy {scoped_id(rollout)}: {_describe_rollout(rollout)}", "yellow")
+        )
     if counts := Counter(change.action for change in changes):
         output.note(", ".join(f"{number} to {action}" for action, number in counts.items()))
     else:
         output.note(
             "nothing to apply; see `rollout status`"
             if rollouts
-            else "the fleet is as the files say"
+            else "no changes: the fleet matches the files"
         )
     return rollouts
 
 
-def _consequences(
-    session: Session, change: Change, changes: Sequence[Change], *, thorough: bool
+def _preview_change(
+    session: Session, change: ResourceChange, changes: Sequence[ResourceChange], *, thorough: bool
 ) -> tuple[dict[str, Any], list[str]]:
-    """Returns what blocks a change, and its plan, both as JSON fields and as lines of text."""
+    """Returns a change's blockers and rollout plan, both as JSON fields and as lines of text."""
     if change.blocker:
-        return {"blocker": change.blocker.message}, [f"not possible: {change.blocker.message}"]
+        return {"blocker": change.blocker.message}, [f"cannot apply: {change.blocker.message}"]
     fields, lines = dict[str, Any](), list[str]()
     if change.kind is not POLICIES:
         return fields, lines
-    if blockers := blockers_of(session, change, changes):
+    if blockers := find_prune_blockers(session, change, changes):
         fields["waitingFor"] = blockers
-        lines.append(_waiting_to_prune(blockers))
+        lines.append(_format_deferred_prune(blockers))
     earlier = changes[: changes.index(change)]
     try:
-        preview = preview_of(session, change, earlier, blockers, thorough=thorough)
+        preview = preview_policy_change(session, change, earlier, blockers, thorough=thorough)
     except Refused as error:  # For example, the domain does not exist yet.
         fields["previewError"] = error.message
         return fields, [*lines, f"plan: unknown ({error.message})"]
     fields["preview"] = as_document(preview)
-    lines += plan_lines(preview)
-    if ignored := [each.subject for each in changes if each.kind in _PLAN_INPUTS]:
+    lines += format_plan(preview)
+    if ignored := [other.subject for other in changes if other.kind in _PLAN_INPUTS]:
         more = f" and {len(ignored) - 1} more" if ignored[1:] else ""
         fields["previewIgnores"] = ignored
         lines.append(f"note: the plan ignores the changes to {ignored[0]}{more}")
     return fields, lines
 
 
-def _field_lines(change: Change) -> Iterator[str]:
+def _format_field_changes(change: ResourceChange) -> Iterator[str]:
     for path, sides in change.values.items() if change.after else ():
-        before = "" if change.before is None else f"{_text(sides, 'before')} → "
-        yield f"{path}: {before}{_text(sides, 'after')}"
+        before = "" if change.before is None else f"{_format_value(sides, 'before')} → "
+        yield f"{path}: {before}{_format_value(sides, 'after')}"
 
 
-def _waiting_to_prune(blockers: Sequence[str]) -> str:
+def _format_deferred_prune(blockers: Sequence[str]) -> str:
     names = ", ".join(map(options.short_name, blockers))
     return f"waiting to prune until {names} {'is' if len(blockers) == 1 else 'are'} complete"
 
 
-def _describe(rollout: rollout_pb2.Rollout) -> str:
+def _describe_rollout(rollout: rollout_pb2.Rollout) -> str:
     state = enum_field_name(rollout, "state") if rollout.state else "starting"
     prefix = "degraded, " if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED else ""
     details = rollout.reason or not_updated_in(rollout.waves)
@@ -285,7 +304,7 @@ def _describe(rollout: rollout_pb2.Rollout) -> str:
     )
 
 
-def _text(sides: Mapping[str, Any], side: str) -> str:
-    """Returns a value as JSON, shortened, or "none" if the field does not exist."""
+def _format_value(sides: Mapping[str, Any], side: str) -> str:
+    """Formats one side of a field change as truncated JSON, or "none" if the field is unset."""
     text = json.dumps(sides[side], ensure_ascii=False) if side in sides else "none"
     return text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"

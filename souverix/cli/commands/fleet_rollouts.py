@@ -1,4 +1,9 @@
-"""What `diff` and `apply` need to know about rollouts: plans, unfinished rollouts, and when a policy can be pruned."""
+"""Rollout queries for `diff` and `apply`: previews, unfinished rollouts, and whether a policy can be pruned.
+
+Pruning must not expose nodes to an unintended version. For example, if the files replace policy `old` with policy `new`
+and both declare `sip`, then `old` is deleted only after `new` has finished rolling out. This design is specific to
+Souverix.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ from collections.abc import Collection, Sequence
 
 from souverix.cli.commands.declarations import Declaration
 from souverix.cli.commands.fleet.policies import POLICIES
-from souverix.cli.commands.fleet_changes import Change, precedence_of
+from souverix.cli.commands.fleet_changes import ResourceChange, precedence_key
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
@@ -14,22 +19,22 @@ from souverix.client.rollouts import prune_blockers
 from souverix.v1 import policy_pb2, rollout_pb2
 
 
-def preview_of(
+def preview_policy_change(
     session: Session,
-    change: Change,
-    earlier: Sequence[Change],
+    change: ResourceChange,
+    earlier: Sequence[ResourceChange],
     blockers: Sequence[str],
     *,
     thorough: bool,
 ) -> policy_pb2.PreviewPolicyResponse:
-    """Returns the plan of a policy change, assuming that the `earlier` changes and its `blockers` are complete.
+    """Previews a policy change, assuming that the `earlier` changes and the `blockers` have finished rolling out.
 
-    Raises BadInput if the policy is invalid, and Refused if the controller cannot plan it.
+    Raises BadInput if the policy is invalid, and Refused if the controller cannot compute a plan.
     """
     preceding = {
-        each.name: each.after for each in earlier if each.kind is POLICIES and not each.blocker
+        other.name: other.after for other in earlier if other.kind is POLICIES and not other.blocker
     }
-    for name in sorted(set(blockers) - {each.name for each in earlier}):
+    for name in sorted(set(blockers) - {other.name for other in earlier}):
         try:
             _, preceding[name] = POLICIES.fetch(session, name)
         except Refused as error:
@@ -50,56 +55,64 @@ def preview_of(
         ):
             raise
         raise BadInput(
-            f"{change.subject} is invalid: {error.message}", "correct its file; nothing was changed"
+            f"{change.subject} is invalid: {error.message}", "fix its file; nothing was changed"
         ) from error
 
 
-def blockers_of(session: Session, change: Change, pending: Collection[Change]) -> list[str]:
+def find_prune_blockers(
+    session: Session, change: ResourceChange, pending: Collection[ResourceChange]
+) -> list[str]:
     """Returns the policies that must complete before `change` may delete a policy. Raises Refused.
 
     `pending` are the changes of the same `apply` that have not taken effect, including those that failed.
     """
     if change.kind is not POLICIES or change.after is not None:
         return []
-    domain, components = change.before.domain, _components_in_use(session, change.before)
+    domain, components = change.before.domain, _fetch_active_components(session, change.before)
     prefix = f"domains/{domain}/policies/"
-    edits = [each for each in pending if each.name.startswith(prefix)]
-    if not components:  # Its constraints must not disappear because the replacement was rejected.
-        return sorted(each.name for each in edits if each.after is not None)
+    edits = [other for other in pending if other.name.startswith(prefix)]
+    # A policy with only constraints must stay until its possible replacements have been applied.
+    if not components:
+        return sorted(edit.name for edit in edits if edit.after is not None)
     # This includes deleted policies, whose values stay on nodes until the deletion is complete.
     request = rollout_pb2.ListRolloutsRequest(domain=domain)
     unfinished: dict[str, set[str]] = {
-        each.name: _components_in_history(session, each.name)
-        for each in session.connection.fetch_all(request).rollouts
-        if each.name.startswith(prefix) and not each.complete
+        rollout.name: _fetch_historical_components(session, rollout.name)
+        for rollout in session.connection.fetch_all(request).rollouts
+        if rollout.name.startswith(prefix) and not rollout.complete
     }
     for edit in edits:
         if edit.after is not None:
             before = edit.before.spec.components if edit.before else ()
             unfinished.setdefault(edit.name, set()).update(before, edit.after.spec.components)
-        elif precedence_of(edit.before) < precedence_of(change.before):
-            # The weaker policy must be gone first, or this deletion would uncover its values.
+        elif precedence_key(edit.before) < precedence_key(change.before):
+            # Delete the lower-precedence policy first. Otherwise this deletion would make its values effective.
             unfinished.setdefault(edit.name, set()).update(edit.before.spec.components)
         else:
             unfinished.pop(edit.name, None)
-    return prune_blockers(components, ((name, held, False) for name, held in unfinished.items()))
+    return prune_blockers(
+        components,
+        ((name, policy_components, False) for name, policy_components in unfinished.items()),
+    )
 
 
-def unfinished_rollouts(
-    session: Session, declared: Sequence[Declaration], changes: Sequence[Change]
+def find_unfinished_rollouts(
+    session: Session, declarations: Sequence[Declaration], changes: Sequence[ResourceChange]
 ) -> list[rollout_pb2.Rollout]:
-    """Returns the rollouts of unchanged policies that some nodes do not run yet. Raises Refused."""
-    names = {each.resource.name for each in declared if each.kind is POLICIES}
+    """Returns the rollouts of unchanged policies that have not reached all their nodes. Raises Refused."""
+    names = {
+        declaration.resource.name for declaration in declarations if declaration.kind is POLICIES
+    }
     unchanged = sorted(names - {change.name for change in changes})
     return [
         rollout
-        for rollout in (_rollout_of(session, name) for name in unchanged)
+        for rollout in (_fetch_rollout(session, name) for name in unchanged)
         if not rollout.complete
         or any(wave.failed or wave.stuck or wave.blocked for wave in rollout.waves)
     ]
 
 
-def _components_in_use(session: Session, policy: policy_pb2.Policy) -> set[str]:
+def _fetch_active_components(session: Session, policy: policy_pb2.Policy) -> set[str]:
     """Returns the components of a policy's latest and stable revisions."""
     components = set(policy.spec.components)
     if policy.stable_revision != policy.latest_revision:
@@ -110,12 +123,12 @@ def _components_in_use(session: Session, policy: policy_pb2.Policy) -> set[str]:
     return components
 
 
-def _components_in_history(session: Session, policy: str) -> set[str]:
-    """Returns the components of all retained revisions. Until a policy is complete, nodes can hold any of them."""
+def _fetch_historical_components(session: Session, policy: str) -> set[str]:
+    """Returns the components of all retained revisions, any of which nodes may run until the rollout completes."""
     request = policy_pb2.ListPolicyRevisionsRequest(name=policy)
     revisions = session.connection.fetch_all(request).revisions
     return {name for revision in revisions for name in revision.spec.components}
 
 
-def _rollout_of(session: Session, name: str) -> rollout_pb2.Rollout:
+def _fetch_rollout(session: Session, name: str) -> rollout_pb2.Rollout:
     return session.connection.call(rollout_pb2.GetRolloutRequest(name=name)).rollout

@@ -1,4 +1,4 @@
-"""The options by which every view of the fleet is narrowed to some nodes. They become one filter of nodes."""
+"""The node selection and time window options shared by all fleet views. They combine into a single node filter."""
 
 from __future__ import annotations
 
@@ -16,112 +16,118 @@ from souverix.settings.options import Decorator, combined, option
 
 _SINCE, _UNTIL = "souverixctl.since", "souverixctl.until"
 
-#: For a command that also takes the domain as its argument. See `one_target`.
-domain_option = option("--domain DOMAIN", "This domain, in place of the argument.")
+#: --domain for commands that also accept the domain as a positional argument. See `resolve_target`.
+domain_option = option(
+    "--domain DOMAIN", "Domain to show, as an alternative to the positional argument."
+)
 
 
-def one_target(argument: str, domain: str | None, prefix: str = "") -> str:
-    """Returns the argument, or else --domain after `prefix`. Raises `BadInput` if both are given."""
+def resolve_target(argument: str, domain: str | None, prefix: str = "") -> str:
+    """Returns the positional argument, or `domain` prefixed with `prefix`. Raises `BadInput` if both are set."""
     if argument and domain:
-        raise BadInput("a name cannot be combined with --domain", "remove one of them")
+        raise BadInput("a name cannot be combined with --domain", "DROPHINT")
     return f"{prefix}{domain}" if domain else argument
 
 
 def node_options(field: str = "node_filter") -> Decorator:
-    """Returns --tag, --policy, --filter and -l. Verbs get all of them as one filter, in `field`."""
+    """Returns the --tag, --policy, --filter and -l options, which the command receives as one filter in `field`."""
     return combined(
-        _condition(
+        _filter_option(
             "--tag TAG",
-            "Only nodes with this tag. Repeatable; all must match.",
-            _each("tags"),
+            "Include only nodes with this tag. Repeatable; all tags must match.",
+            _make_match_all_filter("tags"),
             multiple=True,
         ),
-        _condition(
+        _filter_option(
             "--policy ID",
-            "Only nodes to which this policy applies, also by inheritance. Repeatable; all must match.",
-            _each("policies"),
+            "Include only nodes that this policy applies to, directly or by inheritance. Repeatable; "
+            "all policies must match.",
+            _make_match_all_filter("policies"),
             multiple=True,
-            type=_policy_id,
+            type=_parse_policy_id,
         ),
         options.node_filter_options(field),
     )
 
 
 def window_options(no_past: str = "") -> Decorator:
-    """Returns --since, which joins the filter of `node_options`, and --until or --as-of, which are `as_of_time`.
+    """Returns the --since, --until and --as-of options.
 
-    With `no_past`, --until is refused for this reason.
+    --since is added to the `node_options` filter, and the other two set `as_of_time`. If `no_past` is set, --until and
+    --as-of are rejected with that string as the hint.
     """
 
-    def store(context: click.Context, _: click.Parameter, until: Timestamp | None) -> None:
+    def store_until(context: click.Context, _: click.Parameter, until: Timestamp | None) -> None:
         context.meta[_UNTIL] = until
 
-    def check(
+    def resolve_as_of(
         context: click.Context, _: click.Parameter, as_of: Timestamp | None
     ) -> Timestamp | None:
         if as_of and context.meta[_UNTIL]:
-            raise BadInput("--as-of and --until cannot be combined", "remove one of them")
+            raise BadInput("--as-of and --until cannot be combined", "DROPHINT")
         until = as_of or context.meta[_UNTIL]
         if until and no_past:
-            raise BadInput(f"{context.command_path} knows only the present", no_past)
+            raise BadInput(f"{context.command_path} does not support --as-of or --until", no_past)
         check_window(context.meta.get(_SINCE), until)
         return until
 
     return combined(
-        _condition(
+        _filter_option(
             "--since TIME",
-            "Only nodes of which something was recorded since then: 2026-02-27T03:45:00Z, or a DURATION ago.",
-            _since,
+            "Include only nodes with activity recorded since this time: 2026-02-27T03:45:00Z, or a "
+            "relative duration such as 2h.",
+            _build_since_filter,
             type=time_ago,
         ),
         option(
             "--until TIME",
-            "End of the time window. It works like --as-of. Default: now.",
+            "End of the time window. Equivalent to --as-of. Default: now.",
             type=time_ago,
             is_eager=True,
             expose_value=False,
-            callback=store,
+            callback=store_until,
             hidden=bool(no_past),
         ),
         option(
             "--as-of TIME",
-            "Show the state as the controller knew it at this time: 2026-02-27T03:45:00Z, or a DURATION ago.",
+            "Show the state that the controller had at this time: 2026-02-27T03:45:00Z, or a "
+            "relative duration such as 2h.",
             "as_of_time",
             type=time_ago,
-            callback=check,
+            callback=resolve_as_of,
             hidden=bool(no_past),
         ),
     )
 
 
 def check_window(since: Timestamp | None, until: Timestamp | None) -> None:
-    """Raises `BadInput` if a time window ends before it begins."""
+    """Raises `BadInput` if the time window ends before it starts."""
     if since and until and since.ToNanoseconds() > until.ToNanoseconds():
-        raise BadInput("--since is later than --until", "exchange them")
+        raise BadInput("--since is later than --until", "DROPHINT")
 
 
-def _condition(
-    usage: str, help: str, text_of: Callable[[Any], str], **attributes: Any
+def _filter_option(
+    usage: str, help: str, build_filter: Callable[[Any], str], **attributes: Any
 ) -> Decorator:
-    return option(usage, help, **options.as_condition(text_of), **attributes)
+    return option(usage, help, **options.as_condition(build_filter), **attributes)
 
 
-def _each(field: str) -> Callable[[tuple[str, ...]], str]:
-    def quoted(value: str) -> str:
+def _make_match_all_filter(field: str) -> Callable[[tuple[str, ...]], str]:
+    def quote(value: str) -> str:
         return '"' + re.sub(r'["\\]', r"\\\g<0>", value) + '"'
 
-    return lambda values: " AND ".join(f"{field}:{quoted(value)}" for value in values)
+    return lambda values: " AND ".join(f"{field}:{quote(value)}" for value in values)
 
 
-def _policy_id(text: str) -> str:
+def _parse_policy_id(text: str) -> str:
     if "/" in text:
         raise BadInput(
-            f"--policy takes an id, not {text!r}",
-            f"write {text.rpartition('/')[2]}: it means the policies with this id in all domains",
+            f"--policy requires a policy ID without a domain, got {text!r}",
+            f"use {text.rpartition('/')[2]}, which matches policies with that ID in every domain",
         )
     return text
 
 
-def _since(time: Timestamp) -> str:
+def _build_since_filter(time: Timestamp) -> str:
     click.get_current_context().meta[_SINCE] = time
     return f"update_time >= {time.ToJsonString()}"

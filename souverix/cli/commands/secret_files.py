@@ -1,4 +1,4 @@
-"""Encrypts the secrets in files of declarations, so that these can be committed (docs/how-to/share-a-secret.md)."""
+"""Encrypts the secrets in resource files, so that the files can be committed (docs/how-to/share-a-secret.md)."""
 
 from __future__ import annotations
 
@@ -30,22 +30,23 @@ from souverix.trust.secret_values import Names
 @verbs.create.command("secrets")
 @option(
     "-f --file DIR",
-    "Directory with files in YAML, or one file, as for `apply`.",
+    "A YAML file or a directory of YAML files, as for `apply`.",
     "path",
     required=True,
     type=options.FILE,
 )
 @options.key_holder_option
-def encrypt(session: Session, path: Path, key_holder: str | None) -> None:
-    """Encrypt the !secret values in files, in place. The rest of each file stays as it is.
+def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> None:
+    """Encrypt the !secret values in resource files, in place. The rest of each file is unchanged.
 
-    A secret of a policy is encrypted for its domain, and that of a node for this node. They must exist.
+    A policy's secrets are encrypted for its domain, and a node's secrets are encrypted for that node. The domain or
+    node must already exist.
 
     \b
     souverixctl create secrets -f fleet/
     """
     if not path.exists():
-        raise BadInput(f"{path} does not exist", "name the files that you give to `apply`")
+        raise BadInput(f"{path} does not exist", "use the same path that you pass to `apply`")
 
     @cache
     def encryption_for(collection: str, name: str) -> Encrypt:
@@ -58,44 +59,47 @@ def encrypt(session: Session, path: Path, key_holder: str | None) -> None:
 
 
 def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> int:
-    """Encrypts all secrets of a file, or none. Returns how many. Raises ClientError, FilesUnusable, OSError."""
+    """Atomically encrypts a file's secrets and returns their count. Raises ClientError, FilesUnusable or OSError."""
     _, text = read_text(str(file))
     if "!secret" not in text or file.suffix == ".json":
         return 0
     documents = list(read_documents(str(file), lambda *_: ""))
     trees = [tree for tree in yaml.compose_all(text, Loader) if isinstance(tree, yaml.MappingNode)]
-    encrypted: dict[tuple[int, int], str] = {}
-    for (where, document), tree in zip(documents, trees, strict=True):
-        with placed(where):
-            for names, node in _secrets_in(tree, ()):
+    replacements: dict[tuple[int, int], str] = {}
+    for (location, document), tree in zip(documents, trees, strict=True):
+        with placed(location):
+            for names, node in _find_secrets(tree, ()):
                 start = node.start_mark.index
                 span = start, start + len(text[start : node.end_mark.index].rstrip())
-                if span in encrypted:
+                if span in replacements:
                     raise BadInput(
-                        f"{'.'.join(names)} is an alias of a secret, which is encrypted for one field",
-                        "write the secret again there",
+                        f"{'.'.join(names)} is a YAML alias of another secret, but an encrypted "
+                        "secret is bound to a single field",
+                        "replace the alias with its own !secret value",
                     )
-                collection, name, *_ = parse_declaration(document, where).resource.name.split("/")
-                encrypted[span] = encryption_for(collection, name)(
+                collection, name, *_ = parse_declaration(document, location).resource.name.split(
+                    "/"
+                )
+                replacements[span] = encryption_for(collection, name)(
                     node.value, names_in_configuration(names)
                 )
-    for (start, end), value in sorted(encrypted.items(), reverse=True):
+    for (start, end), value in sorted(replacements.items(), reverse=True):
         text = f'{text[:start]}"{value}"{text[end:]}'
-    if encrypted:
+    if replacements:
         mode = file.stat().st_mode
         write_durably(file.resolve(), text.encode(), private=True)
         file.chmod(mode)
-    return len(encrypted)
+    return len(replacements)
 
 
-def _secrets_in(node: yaml.Node, names: Names) -> Iterator[tuple[Names, yaml.Node]]:
+def _find_secrets(node: yaml.Node, names: Names) -> Iterator[tuple[Names, yaml.Node]]:
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
-            yield from _secrets_in(
+            yield from _find_secrets(
                 value, names if key.tag.endswith(":merge") else (*names, key.value)
             )
     elif isinstance(node, yaml.SequenceNode):
         for value in node.value:
-            yield from _secrets_in(value, names)
+            yield from _find_secrets(value, names)
     elif node.tag == "!secret":
         yield names, node

@@ -1,4 +1,4 @@
-"""The completion scripts of shells."""
+"""`souverixctl completion`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from souverix.cli.session import Session, Verb
 @click.command("completion", cls=Verb)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(session: Session, shell: str) -> None:
-    """Print the completion script of a shell.
+    """Print a shell completion script.
 
     \b
     bash:  source <(souverixctl completion bash)

@@ -17,7 +17,7 @@ from typing import Any
 import click
 from google.protobuf.json_format import MessageToDict
 
-from souverix.cli.commands.fleet.strategy import format_wave, read_wave
+from souverix.cli.commands.fleet.strategy import format_wave, parse_wave
 from souverix.cli.component_options import COMPONENT_FIELDS
 from souverix.cli.options import plain
 from souverix.cli.output.json_yaml import read_flag_value
@@ -219,7 +219,7 @@ def _with_component(spec: Any, name: str, lines: list[str]) -> list[str]:
 def _format_wave_line(wave: RolloutWave) -> str:
     line = format_wave(wave)
     with suppress(BadInput):
-        if read_wave(line) == wave:
+        if parse_wave(line) == wave:
             return line
     return f"{json.dumps(line)} {INEXACT}"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.supply.measurements import efi_program
+from souverix.cli.commands.supply.measurements import measure_efi_binary
 from souverix.tpm.boot_log import (
     replay,
 )
@@ -39,4 +39,6 @@ def test_the_tpm_tpm2_eventlog_and_the_replay_agree(
     assert "UnicodeName: SecureBoot" in printed
     boot = replay((tmp_path / "boot.log").read_bytes(), [values[pcr] for pcr in QUOTED_PCRS])
     assert boot.secure_boot == SECURE_BOOT_STATE_ON
-    assert boot.programs == [efi_program(str(tmp_path / e)).digest for e in (*LOADERS, KERNEL)]
+    assert boot.programs == [
+        measure_efi_binary(str(tmp_path / e)).digest for e in (*LOADERS, KERNEL)
+    ]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.supply.artifacts import signature_in
-from souverix.cli.commands.supply.measurements import expected_measurements
+from souverix.cli.commands.supply.artifacts import extract_signature
+from souverix.cli.commands.supply.measurements import compute_expected_measurements
 from souverix.client.errors import BadInput
 from souverix.node.host import measurements
 from souverix.node.host.measurements import files_register, program_register
@@ -35,7 +35,7 @@ SIGNATURE = bytes(range(256)) * 2
     ids=["raw", "one line", "lines, as base64 wraps them", "lines of Windows", "bundle of cosign"],
 )
 def test_signature_is_read_however_it_is_written(written: bytes) -> None:
-    assert signature_in(written) == SIGNATURE
+    assert extract_signature(written) == SIGNATURE
 
 
 def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
@@ -43,7 +43,9 @@ def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
     root = Path(measurements.__file__).parents[3]
     value = "sha256:" + "ab" * 32
     installed = str(tmp_path / "gateway")
-    expected = expected_measurements([f"{installed}={installed}"], root, [f"kernel={value}"])
+    expected = compute_expected_measurements(
+        [f"{installed}={installed}"], root, [f"kernel={value}"]
+    )
     (file,) = expected.files
     digest = bytes.fromhex(file.digest.removeprefix("sha256:"))
     assert extended([digest]) == files_register([file.name]).value
@@ -66,4 +68,4 @@ def test_what_cannot_be_expected_is_refused(
     tmp_path: Path, files: list[str], has_agent: bool, registers: list[str], told: str
 ) -> None:
     with pytest.raises(BadInput, match=told):
-        expected_measurements(files, tmp_path if has_agent else None, registers)
+        compute_expected_measurements(files, tmp_path if has_agent else None, registers)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from souverix.cli.commands.fleet.strategy import read_wave
+from souverix.cli.commands.fleet.strategy import parse_wave
 from souverix.client.errors import BadInput
 from souverix.client.rollouts import cut_off_notes, prune_blockers
 from souverix.v1 import artifact_pb2, job_pb2, policy_pb2, rollout_pb2, supply_chain_pb2
@@ -34,18 +34,18 @@ def script(controller: ScriptedController, report: Any = None, **fields: Any) ->
 
 
 def test_a_wave_of_no_percent_is_not_a_wave_of_all_nodes() -> None:
-    assert read_wave("10%") == RolloutWave(percent=10)
-    assert read_wave("0%") == RolloutWave(node_filter="0%"), "the controller refuses it"
+    assert parse_wave("10%") == RolloutWave(percent=10)
+    assert parse_wave("0%") == RolloutWave(node_filter="0%"), "the controller refuses it"
 
 
 def test_a_wave_has_thresholds_as_numbers_or_shares() -> None:
-    wave = read_wave("lab: tags:lab; max-failed=0; max-failed=5%; min-domains=2")
+    wave = parse_wave("lab: tags:lab; max-failed=0; max-failed=5%; min-domains=2")
     assert wave == RolloutWave(
         name="lab", node_filter="tags:lab", max_failed=0, max_failed_percent=5, min_domains=2
     )
-    assert read_wave('region = "a; max-failed=1"').node_filter == 'region = "a; max-failed=1"'
+    assert parse_wave('region = "a; max-failed=1"').node_filter == 'region = "a; max-failed=1"'
     with pytest.raises(BadInput, match="not a valid threshold"):
-        read_wave("10%; min-domains=5%")
+        parse_wave("10%; min-domains=5%")
 
 
 @pytest.mark.parametrize(

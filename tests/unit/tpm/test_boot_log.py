@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.supply.measurements import efi_program
+from souverix.cli.commands.supply.measurements import measure_efi_binary
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
 from souverix.tpm.boot_log import (
@@ -145,4 +145,4 @@ def test_the_digest_of_a_program_leaves_out_checksum_and_signature() -> None:
 def test_a_kernel_that_is_cut_off_is_refused(size_bytes: int, tmp_path: Path) -> None:
     (tmp_path / KERNEL).write_bytes(efi_image(KERNEL)[:size_bytes])
     with pytest.raises(BadInput, match="no complete EFI program"):
-        efi_program(str(tmp_path / KERNEL))
+        measure_efi_binary(str(tmp_path / KERNEL))

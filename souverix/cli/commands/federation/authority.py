@@ -106,7 +106,7 @@ def get_authority(
     souverixctl get authority edge-zone-a1
     souverixctl get authority edge-zone-a1 --as-of 2h
     """
-    domain = projections.one_target(target, domain)
+    domain = projections.resolve_target(target, domain)
     if node_filter or not domain:
         root_domain = domain.removeprefix("domains/")
         domain_list = fetch_domains(session, root_domain, node_filter=node_filter, **as_of)

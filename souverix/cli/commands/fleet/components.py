@@ -12,7 +12,7 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.supply.artifacts import UNVERIFIED
+from souverix.cli.commands.supply.artifacts import UNVERIFIED_NODE_COLUMNS
 from souverix.cli.commands.supply.vulnerabilities import print_findings, suppressed_option
 from souverix.cli.listing import send_list
 from souverix.cli.requests import send
@@ -212,7 +212,7 @@ def list_unverified(session: Session, **given: Any) -> None:
     souverixctl get unverified-nodes --domain region-a
     """
     request = artifact_pb2.ListUnverifiedNodesRequest()
-    reply = send_list(session, request, given, UNVERIFIED, "no unverified nodes found")
+    reply = send_list(session, request, given, UNVERIFIED_NODE_COLUMNS, "no unverified nodes found")
     if session.output.is_table:
         session.output.line(
             f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with unverified software,"

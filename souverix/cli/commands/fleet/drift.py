@@ -121,7 +121,7 @@ def get_drift(
     """
     if watch:
         options.refuse_past(selected)
-    target = projections.one_target(target, domain, "domains/")
+    target = projections.resolve_target(target, domain, "domains/")
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
     domains = (

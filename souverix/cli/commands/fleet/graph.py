@@ -140,7 +140,7 @@ def get_graph(
     souverixctl get graph region-a --kind domain --kind controller --watch
     souverixctl get graph region-a --kind domain --kind controller --dot > fleet.dot
     """
-    vertex = projections.one_target(vertex, given["domain"], "domains/")
+    vertex = projections.resolve_target(vertex, given["domain"], "domains/")
     source = click.get_current_context().get_parameter_source
     if grouped and any(
         source(name) is ParameterSource.COMMANDLINE for name in _OPTIONS_INCOMPATIBLE_WITH_GROUPED

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from souverix.cli import options
 from souverix.cli.commands.fleet.policy_plan import preview_job
-from souverix.cli.commands.fleet.rollout_views import updated_share
+from souverix.cli.commands.fleet.rollout_views import format_rollout_progress
 from souverix.cli.commands.fleet.strategy import strategy_options
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration
@@ -39,7 +39,7 @@ JOBS = Resource(
         "JOB": scoped_id,
         "ACTION": "rollout.summary",
         "STATE": "rollout.state",
-        "DONE": lambda job: updated_share(job.rollout),
+        "DONE": lambda job: format_rollout_progress(job.rollout),
         "REMAINING": lambda job: not_updated_in(job.rollout.waves),
         Minor("UPDATED BY"): "update_principal",
         Minor("AGE"): "create_time",

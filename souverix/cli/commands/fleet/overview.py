@@ -1,6 +1,6 @@
-"""Summarises the fleet for each domain: nodes by connectivity, phase, health, version and drift.
+"""`souverixctl get overview`, which shows node counts by connectivity, phase, health, version and drift.
 
-The controller computes the counts.
+The controller computes the counts for each domain.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2
 
-#: Versions shown for a domain: the most frequent ones.
-SHOWN_VERSIONS = 3
+#: The number of most common versions to show per domain.
+MAX_VERSIONS_SHOWN = 3
 
 
-def _counts(counts: Iterable[Any], field: str) -> Text:
-    """Returns a cell such as "LIVE 48, DELAYED 2", with each word in its colour.
+def _format_counts(counts: Iterable[Any], field: str) -> Text:
+    """Formats node counts as a coloured cell, such as "LIVE 48, DELAYED 2".
 
-    Nodes that have never reported, and nodes whose controller cannot be reached, are UNKNOWN.
+    Nodes that have never reported, or whose controller is unreachable, are counted as UNKNOWN.
     """
     parts = [
         Text(" ").join(
-            [coloured(enum_field_name(each, field) or "UNKNOWN"), Text(str(each.node_count))]
+            [coloured(enum_field_name(count, field) or "UNKNOWN"), Text(str(count.node_count))]
         )
-        for each in counts
+        for count in counts
     ]
     return Text(", ").join(parts) if parts else styled("")
 
 
-def _versions(domain: domain_pb2.Domain) -> str:
-    versions = [f"{each.value} {each.node_count}" for each in domain.summary.versions.values]
-    more = ["..."] if len(versions) > SHOWN_VERSIONS else []
-    return ", ".join([*versions[:SHOWN_VERSIONS], *more])
+def _format_versions(domain: domain_pb2.Domain) -> str:
+    versions = [f"{count.value} {count.node_count}" for count in domain.summary.versions.values]
+    more = ["..."] if len(versions) > MAX_VERSIONS_SHOWN else []
+    return ", ".join([*versions[:MAX_VERSIONS_SHOWN], *more])
 
 
 COLUMNS: Columns = {
@@ -55,51 +55,53 @@ COLUMNS: Columns = {
     "CONFLICTS": "summary.open_conflict_count",
     "AS OF": "as_of_time",
     Minor("NEXT SYNC"): lambda domain: due(domain, "next_sync_time"),
-    # The wide columns come last, so that a narrow terminal keeps the numbers in the row.
-    "CONNECTIVITY": lambda domain: _counts(domain.summary.modes, "mode"),
-    Minor("PHASES"): lambda domain: _counts(domain.summary.phases, "phase"),
-    Minor("HEALTH"): lambda domain: _counts(
-        (each for each in domain.summary.healths if each.health), "health"
+    # Wide columns come last, so that the numeric columns still fit on a narrow terminal.
+    "CONNECTIVITY": lambda domain: _format_counts(domain.summary.modes, "mode"),
+    Minor("PHASES"): lambda domain: _format_counts(domain.summary.phases, "phase"),
+    Minor("HEALTH"): lambda domain: _format_counts(
+        (count for count in domain.summary.healths if count.health), "health"
     ),
-    Minor("VERSIONS"): _versions,
+    Minor("VERSIONS"): _format_versions,
 }
 
 
-@verbs.get.command("overview", short_help="Summarise the fleet, domain by domain.")
+@verbs.get.command("overview", short_help="Show a fleet summary for each domain.")
 @click.argument("target", metavar="[DOMAIN]", default="")
 @projections.domain_option
 @projections.node_options()
 @projections.window_options()
 @listing.options(watch=True, of_nodes=True)
 @options.limit_option
-def overview(
+def get_overview(
     session: Session, target: str, domain: str | None, watch: bool, limit: int, **selected: Any
 ) -> None:
-    """Count nodes by connectivity, phase, health, version and drift, for a domain and all domains below.
+    """Show node counts by connectivity, phase, health, version and drift for a domain and its subdomains.
 
-    Each line includes the domains below. CONTROLLER shows how the domain's controller is connected to the one that
-    you ask. If a controller cannot be reached, its nodes are UNKNOWN. One that syncs periodically and is on time is
-    EDGE_CACHED; its nodes are UNKNOWN between two syncs. Without DOMAIN, all domains are shown. A cluster includes
-    its members. Faults, versions and drift are those of the last known reports. A node counts as OK only while it is
-    heard on time.
+    Without DOMAIN, all domains are shown. Each row includes the domain's subdomains, and a cluster includes its
+    members.
+
+    CONTROLLER is the state of the link from this controller to the domain's controller. Nodes behind an unreachable
+    controller are UNKNOWN. A controller that syncs periodically and is on schedule is EDGE_CACHED, and its nodes are
+    UNKNOWN between syncs. Failures, versions and drift come from the last known reports. A node is counted as OK only
+    while it reports on time.
 
     \b
     souverixctl get overview region-a
     souverixctl get overview --watch
     souverixctl get overview edge-zone-a1 --as-of 2h
     """
-    domain = projections.one_target(target, domain)
+    domain = projections.resolve_target(target, domain)
     if watch:
         options.refuse_past(selected)
-        _watch(session, domain, selected["node_filter"])
+        _watch_overview(session, domain, selected["node_filter"])
         return
     reply = fetch_domains(session, domain, limit, **selected)
     present_rows(session, reply, COLUMNS, [*map(with_cluster_members, reply.domains)], "no domains")
     note_freshness(session, reply)
 
 
-def _watch(session: Session, domain: str, node_filter: str | None) -> None:
-    """Shows the table after the present state, and after each set of changes."""
+def _watch_overview(session: Session, domain: str, node_filter: str | None) -> None:
+    """Prints the table for the initial state, and again after each batch of changes."""
     request = domain_pb2.WatchDomainsRequest(
         domain=domain,
         include_subtree=True,
@@ -108,7 +110,7 @@ def _watch(session: Session, domain: str, node_filter: str | None) -> None:
     )
     if session.output.rows_only:
         listing.print_changes(
-            session, map(_with_members, session.connection.watch(request)), COLUMNS
+            session, map(_include_cluster_members, session.connection.watch(request)), COLUMNS
         )
         return
     domains: dict[str, domain_pb2.Domain] = {}
@@ -128,7 +130,9 @@ def _watch(session: Session, domain: str, node_filter: str | None) -> None:
             has_changed = False
 
 
-def _with_members(reply: domain_pb2.WatchDomainsResponse) -> domain_pb2.WatchDomainsResponse:
+def _include_cluster_members(
+    reply: domain_pb2.WatchDomainsResponse,
+) -> domain_pb2.WatchDomainsResponse:
     if reply.changed.HasField("cluster_summary"):
         reply.changed.CopyFrom(with_cluster_members(reply.changed))
     return reply

@@ -1,4 +1,4 @@
-"""Policies, and advice about them. A policy is named DOMAIN/ID."""
+"""Commands that manage policies and assess whether they are safe to expand. A policy is named DOMAIN/ID."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from souverix.client.software import declared_versions, format_versions
 from souverix.settings.options import option
 from souverix.v1 import advice_pb2, policy_pb2
 
-#: The label that names the owner of the files that declare a resource.
+#: The label that records which owner's files manage a resource.
 OWNER_LABEL = "souverix/owner"
 
 
-def ownership_warning(policy: policy_pb2.Policy) -> str:
-    """Returns a warning about a manual change if files own the policy, or else an empty string."""
+def format_ownership_warning(policy: policy_pb2.Policy) -> str:
+    """Returns a warning about manual changes if the policy is managed by `apply`, or an empty string otherwise."""
     owner = policy.spec.labels.get(OWNER_LABEL, "")
-    return (
-        owner
-        and f"the files of {owner} own this policy: update them too, or the next `apply` reverts this change"
+    return owner and (
+        f"this policy is managed by files owned by {owner}; update them too, or the next `apply` will "
+        "revert this change"
     )
 
 
-def _revision(policy: policy_pb2.Policy) -> str:
+def _format_revision(policy: policy_pb2.Policy) -> str:
     if policy.degraded_reason:
         return f"{policy.latest_revision} (degraded)"
     states = {"paused": policy.paused, "awaiting approval": policy.awaits_approval}
@@ -51,36 +51,38 @@ POLICIES = Resource(
         "POLICY": scoped_id,
         "VERSION": "spec.version",
         "COMPONENTS": lambda policy: format_versions(declared_versions(policy.spec)),
-        "REVISION": _revision,
+        "REVISION": _format_revision,
         "PRIORITY": "spec.priority",
         "ENFORCED": "spec.enforced",
-        Minor("WRITTEN BY"): "update_principal",
-        Minor("AT"): "last_controller",
+        Minor("UPDATED BY"): "update_principal",
+        Minor("CONTROLLER"): "last_controller",
         Minor("AGE"): "update_time",
-        "MARKS": marks,
+        "FLAGS": marks,
         Wide("LABELS"): labels,
     },
     spec_options=(
-        option("--display-name NAME", "Name shown to people."),
+        option("--display-name NAME", "Human-readable name."),
         option(
-            "--policy-version LABEL", "Version label of the bundle, such as policy-v2.1.", "version"
+            "--policy-version LABEL",
+            "Version label for the policy, such as policy-v2.1.",
+            "version",
         ),
         declaration_options,
         options.key_holder_option,
         option(
             "--priority N",
-            "Of several policies of this domain, the one with the highest priority decides. Names break ties."
-            " Default: 0.",
+            "Precedence among policies in the same domain. The highest priority wins, and ties are "
+            "broken by name. Default: 0.",
             type=click.IntRange(-(2**31), 2**31 - 1),
         ),
         option(
             "--enforced/--not-enforced",
-            "Whether domains below are prevented from overriding it. Default: they can override it.",
+            "Prevent subdomains from overriding this policy. Default: not enforced.",
             default=None,
         ),
         option(
             "--node-tag TAG",
-            "Only for nodes with this tag. Repeatable; all tags must match. Default: all nodes.",
+            "Apply only to nodes with this tag. Repeatable; all tags must match. Default: all nodes.",
             "tags",
             multiple=True,
         ),
@@ -94,7 +96,7 @@ POLICIES = Resource(
         ),
     ),
     preview=preview_write,
-    warning=lambda policy, _: ownership_warning(policy),
+    warning=lambda policy, _: format_ownership_warning(policy),
     node_impact=NodeImpact(
         methods=("Create", "Update", "Delete"),
         fields=[
@@ -112,10 +114,10 @@ POLICIES.add_describe()
 POLICIES.add_create("--version sip=2.1.0 --config sip:stir.mode=enforce")
 POLICIES.add_set(
     "--version sip=2.1.1 --wave 10%",
-    "\n\nAn option of the rollout strategy, such as --wave, makes the policy staged: this edit and all later ones"
-    " reach the nodes in waves. `--unset strategy` removes the strategy, and --dry-run shows the plan.",
+    "\n\nSetting a rollout strategy option, such as --wave, makes this edit and all later edits roll "
+    "out in waves. Use `--unset strategy` to remove the strategy, and --dry-run to preview the plan.",
 )
-POLICIES.add_delete("Policies of the domains above and below still apply.")
+POLICIES.add_delete("Policies in ancestor domains and subdomains still apply.")
 add_edit(POLICIES)
 add_label(POLICIES)
 add_wait(POLICIES, "unconfirmed=false")
@@ -124,11 +126,11 @@ add_wait(POLICIES, "unconfirmed=false")
 @verbs.get.command("advice")
 @POLICIES.argument
 @listing.options()
-def advice(session: Session, name: str) -> None:
-    """Say whether it is safe to bring a policy to more nodes: SAFE, WAIT, UNSAFE or UNKNOWN, with the reasons.
+def get_advice(session: Session, name: str) -> None:
+    """Assess whether it is safe to extend a policy to more nodes.
 
-    It looks at the nodes for which the policy is in force already. Declare it for a few nodes first, such as with
-    --node-tag canary.
+    Prints SAFE, WAIT, UNSAFE or UNKNOWN, with reasons, based on the nodes where the policy is already active. Apply the
+    policy to a few nodes first, for example with --node-tag canary.
 
     \b
     souverixctl get advice edge-zone-a1/base
@@ -143,7 +145,9 @@ def advice(session: Session, name: str) -> None:
         else:
             session.output.line(*row)
         if reply.advice in (advice_pb2.ADVICE_UNSAFE, advice_pb2.ADVICE_WAIT):
-            nodes = f"policy = {policy} AND (health = FAILED OR drift.state != IN_SPEC)"
-            session.output.note(f"see souverixctl get nodes --domain {domain} --filter '{nodes}'")
+            node_filter = f"policy = {policy} AND (health = FAILED OR drift.state != IN_SPEC)"
+            session.output.note(
+                f"see souverixctl get nodes --domain {domain} --filter '{node_filter}'"
+            )
 
     present(session, reply, show)

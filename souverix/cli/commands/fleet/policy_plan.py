@@ -1,4 +1,4 @@
-"""Prints the plan of a policy edit or a job: the nodes that it would update, and what may go wrong."""
+"""Prints the plan for a policy edit or a job: the affected nodes, blockers and warnings."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def preview_write(
     after: policy_pb2.Policy | None,
     is_dry_run: bool,
 ) -> None:
-    """Prints the plan for a dry run, or else only what may go wrong. Raises Refused.
+    """Previews a policy write. Prints the full plan if `is_dry_run`, and only blockers and warnings otherwise.
 
-    `before` is None for a creation, and `after` for a deletion.
+    `before` is None when creating the policy, and `after` is None when deleting it. Raises Refused.
     """
     policy = after or before
     if policy is None:
@@ -31,36 +31,40 @@ def preview_write(
     shows_warnings = is_dry_run or policy.spec.HasField("strategy")
     # Nodes ignore a mistyped component that has no updater, so only the plan reveals the typo.
     components = after.spec.components.values() if after else ()
-    if shows_warnings or any(each.target_version and not each.updater for each in components):
+    if shows_warnings or any(
+        component.target_version and not component.updater for component in components
+    ):
         request = policy_pb2.PreviewPolicyRequest(
             name=policy.name, spec=after.spec if after else None
         )
         preview = session.connection.call(request)
         problems = [*preview.blockers, *(preview.warnings if shows_warnings else ())]
-        _print(session, plan_lines(preview), problems, is_dry_run)
+        _print_preview(session, format_plan(preview), problems, is_dry_run)
 
 
 def preview_job(
     session: Session, _before: job_pb2.Job | None, job: job_pb2.Job, is_dry_run: bool
 ) -> None:
-    """Prints the plan of a new job for a dry run, or else only what may go wrong. Raises Refused."""
+    """Previews `job`. Prints the full plan if `is_dry_run`, and only blockers and warnings otherwise. Raises
+    Refused.
+    """
     preview = session.connection.call(job_pb2.PreviewJobRequest(name=job.name, spec=job.spec))
-    lines = [*_rollout_lines(preview.plan, "runs on"), *_problem_lines(preview)]
-    _print(session, lines, [*preview.blockers, *preview.warnings], is_dry_run)
+    lines = [*_format_rollout_plan(preview.plan, "runs on"), *_format_problems(preview)]
+    _print_preview(session, lines, [*preview.blockers, *preview.warnings], is_dry_run)
 
 
-def plan_lines(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
+def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
     """Yields a plan as lines of text."""
-    unexamined = preview.node_count - preview.examined_node_count
-    bound = " at most" if unexamined else ""
+    unexamined_count = preview.node_count - preview.examined_node_count
+    qualifier = " at most" if unexamined_count else ""
     if preview.HasField("plan"):
-        yield from _rollout_lines(preview.plan, f"updates{bound}")
-    elif changed := preview.changed_node_count + unexamined:
-        yield f"plan: changes the desired state of{bound} {counted(changed, 'node')} at once"
+        yield from _format_rollout_plan(preview.plan, f"updates{qualifier}")
+    elif changed_count := preview.changed_node_count + unexamined_count:
+        yield f"plan: changes the desired state of{qualifier} {counted(changed_count, 'node')} immediately"
     else:
-        yield "plan: changes no node"
-    if unexamined:
-        yield f"warning: the plan includes {counted(unexamined, 'unexamined node')}; see `diff --thorough`"
+        yield "plan: changes no nodes"
+    if unexamined_count:
+        yield f"warning: the plan includes {counted(unexamined_count, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
         if source := effect.overridden_by:
             sources = {"node": "a node override", "supply": "the supply policy"}
@@ -71,13 +75,13 @@ def plan_lines(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
         if change.to_version:
             heading += f" on {counted(change.nodes, 'node')}"
         if change.HasField("feed_time"):
-            heading += f", by advisories up to {change.feed_time.ToDatetime():%Y-%m-%d}"
+            heading += f", based on advisories up to {change.feed_time.ToDatetime():%Y-%m-%d}"
         yield f"{heading}:"
         yield from (f"  {line}" for line in vulnerability_lines(change))
-    yield from _problem_lines(preview)
+    yield from _format_problems(preview)
 
 
-def _print(
+def _print_preview(
     session: Session, lines: Iterable[str], problems: Iterable[str], is_dry_run: bool
 ) -> None:
     if is_dry_run and session.output.is_table:
@@ -88,16 +92,16 @@ def _print(
             session.output.warn(problem)
 
 
-def _problem_lines(
+def _format_problems(
     preview: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse,
 ) -> Iterator[str]:
     yield from (f"blocker: {blocker}" for blocker in preview.blockers)
     yield from (f"warning: {warning}" for warning in preview.warnings)
 
 
-def _rollout_lines(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]:
+def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]:
     if not plan.domains:
-        yield f"plan: {verb} no node"
+        yield f"plan: {verb} no nodes"
         return
     nodes = counted(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
     yield f"plan: {verb} {nodes} in about {format_whole_duration(seconds_of(plan.estimated_duration))}"
@@ -106,7 +110,8 @@ def _rollout_lines(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]:
         yield f"  wave {number}{name}: {_describe_nodes(wave)}"
     if len(plan.domains) > 1:
         yield from (
-            f"  in {each.name}: {_describe_nodes(each)}" for each in plan.domains[:MAX_DOMAINS]
+            f"  in {domain.name}: {_describe_nodes(domain)}"
+            for domain in plan.domains[:MAX_DOMAINS]
         )
     if omitted := plan.domains[MAX_DOMAINS:]:
         yield f"  and in {counted(len(omitted), 'more domain')}"
@@ -114,4 +119,4 @@ def _rollout_lines(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]:
 
 def _describe_nodes(nodes: plan_pb2.PlannedNodes) -> str:
     total = counted(nodes.ready + nodes.deferred, "node")
-    return f"{total}, {nodes.deferred} away" if nodes.deferred else total
+    return f"{total}, {nodes.deferred} offline" if nodes.deferred else total

@@ -17,15 +17,17 @@ from souverix.cli.waiting import add_wait
 from souverix.settings.options import option
 from souverix.v1 import graph_pb2
 
-#: The types that can be declared.
-_TYPE = options.EnumChoice(graph_pb2.EdgeType, graph_pb2.EDGE_TYPE_MEMBER)
+#: The edge types that users can declare.
+_TYPE_CHOICE = options.EnumChoice(graph_pb2.EdgeType, graph_pb2.EDGE_TYPE_MEMBER)
 
 
-def _vertex(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
+def _parse_vertex(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
     return text and (text if text.startswith("domains/") else options.full_name("nodes/*", text))
 
 
-_description = option("--description TEXT", "Purpose of the relationship, for people.")
+_description_option = option(
+    "--description TEXT", "Human-readable description of the relationship."
+)
 
 RELATIONSHIPS = Resource(
     message=graph_pb2.Relationship,
@@ -39,37 +41,37 @@ RELATIONSHIPS = Resource(
         "TO": lambda edge: edge.spec.to_node or f"domains/{edge.spec.to_domain}",
         "TYPE": "spec.type",
         "HEALTH": "health.state",
-        "WHY": "health.reason",
+        "REASON": "health.reason",
         Minor("AGE"): "update_time",
-        "MARKS": marks,
+        "FLAGS": marks,
         Wide("LABELS"): labels,
     },
     filters=(
         option(
             "--at VERTEX",
-            "Only relationships that start or end here. VERTEX is a node, or domains/DOMAIN.",
+            "Show only relationships that start or end at this vertex: a node name or domains/DOMAIN.",
             "vertex",
-            callback=_vertex,
+            callback=_parse_vertex,
         ),
         option(
             "--type",
-            "Only relationships of this type. Repeatable; one must match.",
+            "Filter by relationship type. Repeatable.",
             "types",
             multiple=True,
-            type=_TYPE,
+            type=_TYPE_CHOICE,
         ),
         options.with_tags_option,
     ),
     spec_options=(
-        option("--type", "What its start needs from its end.", type=_TYPE),
-        _description,
+        option("--type", "Relationship type.", type=_TYPE_CHOICE),
+        _description_option,
         options.own_tags_option,
     ),
 )
 RELATIONSHIPS.add_get()
 RELATIONSHIPS.add_describe()
 RELATIONSHIPS.add_set("--description 'primary path'")
-RELATIONSHIPS.add_delete("Its id can be used again.")
+RELATIONSHIPS.add_delete("Its ID can be reused.")
 add_edit(RELATIONSHIPS)
 add_label(RELATIONSHIPS)
 add_wait(RELATIONSHIPS, "delete")
@@ -80,18 +82,18 @@ add_wait(RELATIONSHIPS, "delete")
 @click.argument("end", metavar="TO")
 @option(
     "--type",
-    "What FROM needs from TO. With `member`, FROM belongs to the cluster TO.",
+    "Type of dependency that FROM has on TO. With `member`, FROM is a member of the cluster TO.",
     required=True,
-    type=_TYPE,
+    type=_TYPE_CHOICE,
 )
 @option(
-    "--id ID", "Id of the relationship. Default: formed from its ends and type.", "relationship_id"
+    "--id ID", "Relationship ID. Default: generated from the endpoints and type.", "relationship_id"
 )
 @option(
     "--domain DOMAIN",
-    "Domain to which the relationship belongs. Default: the nearest domain that contains both ends.",
+    "Domain that owns the relationship. Default: the nearest domain that contains both endpoints.",
 )
-@_description
+@_description_option
 @options.own_tags_option
 @options.write_options
 def create_relationship(session: Session, start: str, end: str, **given: Any) -> None:

@@ -1,4 +1,4 @@
-"""Prints a rollout's status: waves as bars, the budget as a tree of domains, and the nodes that are not updated."""
+"""Prints a rollout's status: wave progress bars, the disruption budget by domain, and the remaining nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from souverix.v1 import rollout_pb2
 
 BAR_WIDTH = 20
 
-#: The fields of `RolloutWaveCounts` by heading. A column is shown only if it counts a node.
+#: Maps column headings to `RolloutWaveCounts` fields. A column is hidden if all its counts are zero.
 WAVE_COLUMNS = {
     "READY": "ready",
     "UPDATING": "updating",
@@ -20,7 +20,7 @@ WAVE_COLUMNS = {
     "FAILED": "failed",
     "SILENT": "silent",
     "STUCK": "stuck",
-    "AWAY": "deferred",
+    "OFFLINE": "deferred",
     "OVERRIDDEN": "overridden",
     "BLOCKED": "blocked",
 }
@@ -31,13 +31,13 @@ DOMAIN_COLUMNS: Columns = {
     "IN USE": "used",
     "SILENT": "silent",
     "NEEDED": "needed",
-    "MARKS": lambda domain: "unreachable" if domain.unreachable else "",
+    "FLAGS": lambda domain: "unreachable" if domain.unreachable else "",
 }
 NODE_COLUMNS: Columns = {
     "NODE": "node",
     "DOMAIN": "domain",
     "WAVE": "wave",
-    "STATE": lambda node: "AWAY" if node.state == "deferred" else node.state.upper(),
+    "STATE": lambda node: "OFFLINE" if node.state == "deferred" else node.state.upper(),
     "REASON": "reason",
 }
 
@@ -52,16 +52,17 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         scoped_id(rollout), subject, word(rollout, "state"), *filter(None, [rollout.reason])
     )
     if rollout.awaits_approval:
-        which = "--job" if is_job(rollout) else f"--revision {rollout.revision}"
+        approve_flag = "--job" if is_job(rollout) else f"--revision {rollout.revision}"
         output.note(
-            f"another user must approve it: souverixctl rollout approve {scoped_id(rollout)} {which}"
+            "another user must approve this rollout: souverixctl rollout approve "
+            f"{scoped_id(rollout)} {approve_flag}"
         )
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
     if not (is_job(rollout) or rollout.HasField("strategy")):
         output.note(
-            "the policy has no strategy, so nodes get it only by drift correction or `command apply-desired`;"
-            " `get drift` shows those that differ"
+            "the policy has no rollout strategy, so nodes are updated only by drift correction or "
+            "`command apply-desired`; use `get drift` to find out-of-date nodes"
         )
     if not nodes_in(*rollout.waves):
         return
@@ -74,23 +75,25 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     }
     rows = [
         (
-            _wave_name(rollout.strategy, index),
-            _bar(counts),
+            _format_wave_name(rollout.strategy, index),
+            _draw_progress_bar(counts),
             *(str(getattr(counts, field) or "") for field in columns.values()),
         )
         for index, counts in enumerate(rollout.waves)
     ]
     output.table(("WAVE", "UPDATED", *columns), rows, "")
     totals = (
-        f"updated: {updated_share(rollout)}",
+        f"updated: {format_rollout_progress(rollout)}",
         not_updated_in(rollout.waves),
         f"{rollout.used} unavailable (limit {rollout.budget})",
     )
     output.note("; ".join(filter(None, totals)))
 
 
-def show_details(session: Session, report: rollout_pb2.ExplainRolloutResponse, limit: int) -> None:
-    """Prints the verdict, the `limit` domains that hold most slots, and the nodes that are not updated."""
+def show_rollout_details(
+    session: Session, report: rollout_pb2.ExplainRolloutResponse, limit: int
+) -> None:
+    """Prints the safety advice, the `limit` domains with the most budget slots, and the nodes not yet updated."""
     output = session.output
     if report.advice:
         output.line()
@@ -108,8 +111,8 @@ def show_details(session: Session, report: rollout_pb2.ExplainRolloutResponse, l
         output.warn(note)
 
 
-def updated_share(rollout: rollout_pb2.Rollout) -> str:
-    """Returns the share of nodes that are up to date, such as "3/5", or an empty string if there are no nodes."""
+def format_rollout_progress(rollout: rollout_pb2.Rollout) -> str:
+    """Formats updated and total node counts, such as "3/5". Returns an empty string if there are no nodes."""
     nodes = nodes_in(*rollout.waves)
     return f"{updated_in(*rollout.waves)}/{nodes}" if nodes else ""
 
@@ -117,24 +120,24 @@ def updated_share(rollout: rollout_pb2.Rollout) -> str:
 def _show_domains(
     session: Session, domains: Sequence[rollout_pb2.RolloutDomain], limit: int
 ) -> None:
-    busiest = sorted(domains, key=lambda each: each.returned - each.granted)
-    shown = {each.domain for each in busiest[:limit]}
+    busiest = sorted(domains, key=lambda domain: domain.returned - domain.granted)
+    visible_domains = {domain.domain for domain in busiest[:limit]}
     rows, depths = [], dict[str, int]()
-    for each in domains:
-        depth = depths[each.domain] = depths.get(each.parent, -1) + 1
-        if each.domain in shown:
-            rows.append(("  " * depth + each.domain, *cells(DOMAIN_COLUMNS, each)[1:]))
+    for budget in domains:
+        depth = depths[budget.domain] = depths.get(budget.parent, -1) + 1
+        if budget.domain in visible_domains:
+            rows.append(("  " * depth + budget.domain, *cells(DOMAIN_COLUMNS, budget)[1:]))
     session.output.table(tuple(DOMAIN_COLUMNS), rows, "")
 
 
-def _wave_name(strategy: rollout_pb2.RolloutStrategy, index: int) -> str:
+def _format_wave_name(strategy: rollout_pb2.RolloutStrategy, index: int) -> str:
     waves = strategy.waves
     name = waves[index].name if index < len(waves) else "others" if waves else ""
     return f"{index + 1} {name}".strip()
 
 
-def _bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
-    """Draws the share of updated nodes, such as "█████░░░░░ 50%"."""
+def _draw_progress_bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
+    """Draws a progress bar for a wave, such as "█████░░░░░ 50%"."""
     updated, nodes = updated_in(counts), nodes_in(counts)
     filled = BAR_WIDTH * updated // nodes if nodes else 0
     share = f" {100 * updated // nodes}%" if nodes else ""

@@ -1,4 +1,4 @@
-"""Commands that follow and control rollouts. A rollout has the name of its policy or job."""
+"""Commands that monitor and control rollouts. A rollout is named after its policy or job."""
 
 from __future__ import annotations
 
@@ -10,8 +10,12 @@ import click
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
-from souverix.cli.commands.fleet.policies import POLICIES, ownership_warning
-from souverix.cli.commands.fleet.rollout_views import show_details, show_rollout, updated_share
+from souverix.cli.commands.fleet.policies import POLICIES, format_ownership_warning
+from souverix.cli.commands.fleet.rollout_views import (
+    format_rollout_progress,
+    show_rollout,
+    show_rollout_details,
+)
 from souverix.cli.confirmation import yes_option
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor, Wide
@@ -38,22 +42,22 @@ ROLLOUTS = Resource(
         "REVISION": lambda rollout: "(job)" if is_job(rollout) else rollout.revision,
         "CONTENT": "summary",
         "STATE": "state",
-        "UPDATED": updated_share,
-        "OTHERS": lambda rollout: not_updated_in(rollout.waves),
+        "UPDATED": format_rollout_progress,
+        "REMAINING": lambda rollout: not_updated_in(rollout.waves),
         Minor("SINCE"): "state_time",
         "REASON": "reason",
         Wide("STABLE"): "stable_revision",
     },
 )
-ROLLOUTS.add_get("A rollout has the name of its policy.")
+ROLLOUTS.add_get("A rollout is named after its policy.")
 ROLLOUTS.add_describe()
 add_wait(ROLLOUTS, "state=COMPLETED")
 
 
-def _components(revision: policy_pb2.PolicyRevision) -> str:
+def _format_components(revision: policy_pb2.PolicyRevision) -> str:
     names = (
-        f"{name}={each.target_version}" if each.target_version else name
-        for name, each in revision.spec.components.items()
+        f"{name}={component.target_version}" if component.target_version else name
+        for name, component in revision.spec.components.items()
     )
     return "(deleted)" if revision.deleted else ",".join(sorted(names))
 
@@ -61,7 +65,7 @@ def _components(revision: policy_pb2.PolicyRevision) -> str:
 REVISION_COLUMNS: Columns = {
     "REVISION": "id",
     "STATE": "state",
-    "COMPONENTS": _components,
+    "COMPONENTS": _format_components,
     "AUTHOR": "author",
     Minor("AGE"): "create_time",
     Wide("APPROVER"): "approver",
@@ -71,14 +75,16 @@ REVISION_COLUMNS: Columns = {
 
 group = Verbs(
     "rollout",
-    help="Follow, approve, pause and undo rollouts.\n\n"
-    "Every edit of a policy creates a revision. If the policy has a strategy, the revision reaches its nodes in waves."
-    " Each domain updates its own nodes, also during a partition, and offline nodes are updated when they return.\n\n"
-    "\b\nsouverixctl set policy global/sip --version sip=2.0 --wave 'canary: tags:lab' --wave 10%\n"
+    help="Monitor, approve, pause and undo rollouts.\n\n"
+    "Every policy edit creates a revision. If the policy has a rollout strategy, the revision is "
+    "rolled out in waves. Each domain updates its own nodes, even during a partition, and offline "
+    "nodes are updated when they reconnect.\n\n"
+    "\b\n"
+    "souverixctl set policy global/sip --version sip=2.0 --wave 'canary: tags:lab' --wave 10%\n"
     "souverixctl rollout status global/sip --watch",
 )
 
-_job_option = option("--job", "The name is that of a job instead of a policy.", "names_job")
+_job_option = option("--job", "Treat the name as a job rather than a policy.", "names_job")
 
 
 def _rollout_name(name: str, names_job: bool) -> str:
@@ -92,7 +98,7 @@ def _rollout_name(name: str, names_job: bool) -> str:
 @option("-w --watch", "Show every change until the rollout completes, pauses or has rolled back.")
 @option(
     "--limit N",
-    "Maximum number of nodes and of domains to show.",
+    "Maximum number of rows in the node and domain tables.",
     type=click.IntRange(1, 1000),
     default=20,
 )
@@ -114,22 +120,23 @@ def status(session: Session, name: str, names_job: bool, watch: bool, limit: int
     if output.is_table:
         show_rollout(session, rollout)
     if watch and not is_at_rest(rollout):
-        rollout = _watch(session, rollout)
+        rollout = _watch_rollout(session, rollout)
     report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=limit))
     if output.is_table:
-        show_details(session, report, limit)
+        show_rollout_details(session, report, limit)
     else:
         output.document({"rollout": as_document(rollout), **as_document(report)})
 
 
-def _watch(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
-    """Prints every change of a rollout until it is at rest, and returns its last status."""
+def _watch_rollout(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
+    """Prints every change until the rollout completes, pauses or has rolled back, and returns its final status."""
     name = rollout.name
     request = rollout_pb2.WatchRolloutsRequest(domain=rollout.share_domain or rollout.domain)
-    for step in session.connection.watch(request):
-        latest = step.changed
-        # Watches omit shares, and drop unstaged or deleted policies once they are complete.
-        if step.bookmark or step.deleted == name:
+    for reply in session.connection.watch(request):
+        latest = reply.changed
+        # Refetch, because the watch omits a subdomain's share of an upstream rollout, and drops completed rollouts of
+        # unstaged or deleted policies.
+        if reply.bookmark or reply.deleted == name:
             _, latest = ROLLOUTS.fetch(session, name)
         if latest.name == name and latest != rollout:
             rollout = latest
@@ -154,17 +161,17 @@ def history(session: Session, name: str, revision: str | None) -> None:
     if not revision:
         present_rows(session, reply, REVISION_COLUMNS, reply.revisions, "no revisions")
         return
-    found = _find(name, reply.revisions, revision)
-    present_details(session, found, found)
+    matching_revision = _find_revision(name, reply.revisions, revision)
+    present_details(session, matching_revision, matching_revision)
 
 
 def _add_action(
-    verb: str, outcome: str, about: str, reason: Decorator = options.reason_option
+    verb: str, outcome: str, help_text: str, reason: Decorator = options.reason_option
 ) -> None:
     action = f"ROLLOUT_ACTION_{verb.upper()}"
     example = f"souverixctl rollout {verb} global/sip --reason 'ticket 4711'"
 
-    @group.command(verb, help=f"{about}\n\n\b\n{example}")
+    @group.command(verb, help=f"{help_text}\n\n\b\n{example}")
     @POLICIES.argument
     @_job_option
     @option("--revision REVISION", "Fail unless the command applies to this revision.")
@@ -173,21 +180,26 @@ def _add_action(
     def run(session: Session, name: str, names_job: bool, **given: Any) -> None:
         name = _rollout_name(name, names_job)
         reply = send(session, rollout_pb2.ControlRolloutRequest(name=name, action=action), given)
-        short = options.short_name(name)
+        short_name = options.short_name(name)
         if names_job:
-            present_write(session, reply, f"job {short} {outcome}")
+            present_write(session, reply, f"job {short_name} {outcome}")
         elif verb == "abort" and reply.revision == reply.rollout.stable_revision:
-            present_write(session, reply, f"rollout {short} paused (revision {reply.revision})")
+            present_write(
+                session, reply, f"rollout {short_name} paused (revision {reply.revision})"
+            )
             session.output.warn(
-                f"no node rolls back, because the revision is already stable; use `souverixctl rollout undo {short}`"
+                "no nodes will roll back, because this revision is already the stable revision; use "
+                f"`souverixctl rollout undo {short_name}`"
             )
         else:
-            present_write(session, reply, f"rollout {short} {outcome} (revision {reply.revision})")
+            present_write(
+                session, reply, f"rollout {short_name} {outcome} (revision {reply.revision})"
+            )
         if verb in ("pause", "abort"):
-            _warn_of_partitions(session, name)
+            _warn_about_partitions(session, name)
 
 
-def _warn_of_partitions(session: Session, name: str) -> None:
+def _warn_about_partitions(session: Session, name: str) -> None:
     with suppress(Refused):  # The write has succeeded, so the command must not fail.
         report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
         for note in cut_off_notes(report.domains):
@@ -197,15 +209,18 @@ def _warn_of_partitions(session: Session, name: str) -> None:
 _add_action(
     "approve",
     "approved",
-    "Approve the latest revision. Users who have edited the policy since its last approval cannot do this. With the"
-    " policy's --etag, the command also fails if the strategy has changed since you reviewed it.",
+    "Approve the latest revision. The approver must not have edited the policy since its last "
+    "approval. Pass the policy's --etag to also fail if the strategy has changed since you reviewed "
+    "it.",
 )
-_add_action("pause", "paused", "Start no further nodes. Updates in progress continue.")
-_add_action("resume", "resumed", "Continue a paused rollout, accepting its failures so far.")
+_add_action(
+    "pause", "paused", "Pause a rollout. Updates in progress continue, but no new updates start."
+)
+_add_action("resume", "resumed", "Resume a paused rollout, accepting the failures so far.")
 _add_action(
     "retry",
     "retried",
-    "Start again from the canary, and retry the failed nodes. For a policy, this creates a new revision.",
+    "Restart from the canary wave and retry the failed nodes. For a policy, this creates a new revision.",
 )
 _add_action(
     "abort",
@@ -229,7 +244,9 @@ _add_action(
     "The revision to restore. Default: the previous one that has different content and was not aborted.",
     "revision",
 )
-@option("--skip-waves", "Open all waves at once. The budget and approvals still apply.")
+@option(
+    "--skip-waves", "Start all waves immediately. The disruption budget and approvals still apply."
+)
 @options.reason_option
 @yes_option
 @options.change_options
@@ -245,12 +262,14 @@ def undo(session: Session, name: str, **given: Any) -> None:
     revisions = session.connection.fetch_all(
         policy_pb2.ListPolicyRevisionsRequest(name=name)
     ).revisions
-    restored = _find(name, revisions, request.revision)
+    restored = _find_revision(name, revisions, request.revision)
     session.output.note(f"revision to restore: {restored.id}")
     before = policy_pb2.Policy(name=name, spec=revisions[0].spec)
-    with suppress(Refused):  # The policy may be deleted.
+    with suppress(Refused):  # The policy may have been deleted.
         _, before = POLICIES.fetch(session, name)
-    after = None if restored.deleted else _with_content(before, restored.spec, request.skip_waves)
+    after = (
+        None if restored.deleted else _build_undo_policy(before, restored.spec, request.skip_waves)
+    )
     POLICIES.confirm_write(session, request, name, lambda: (before, after), given)
     reply = session.connection.call(request)
     present_write(
@@ -258,19 +277,21 @@ def undo(session: Session, name: str, **given: Any) -> None:
         reply,
         f"policy {options.short_name(name)} rolled back as revision {reply.revision}",
     )
-    if warning := ownership_warning(before):
+    if warning := format_ownership_warning(before):
         session.output.warn(warning)
 
 
-def _find(
+def _find_revision(
     name: str, revisions: Sequence[policy_pb2.PolicyRevision], id: str
 ) -> policy_pb2.PolicyRevision:
-    """Returns the revision with an ID, or the default target of an undo if `id` is empty. Raises BadInput."""
+    """Returns the revision with the given ID, or the default undo target if `id` is empty. Raises BadInput."""
     for revision in revisions:
         if revision.id == id or (not id and revision.is_undo_target):
             return revision
     policy = options.short_name(name)
-    full_ids = " or ".join(each.id for each in revisions if each.id.startswith(f"{id}-"))
+    full_ids = " or ".join(
+        candidate.id for candidate in revisions if candidate.id.startswith(f"{id}-")
+    )
     raise BadInput(
         f"policy {policy} has no revision {id or 'to roll back to'}",
         f"use the full ID: {full_ids}"
@@ -279,10 +300,10 @@ def _find(
     )
 
 
-def _with_content(
+def _build_undo_policy(
     policy: policy_pb2.Policy, content: policy_pb2.PolicySpec, skips_waves: bool
 ) -> policy_pb2.Policy:
-    """Returns what to plan for an undo: a revision's content with the policy's present strategy and constraints."""
+    """Builds the policy to preview for an undo, combining `content` with the current strategy and constraints."""
     planned = policy_pb2.Policy(name=policy.name, spec=content)
     FieldMask(paths=["strategy", "constraints"]).MergeMessage(
         policy.spec, planned.spec, replace_message_field=True

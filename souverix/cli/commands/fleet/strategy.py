@@ -12,13 +12,17 @@ from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
 
 #: An optional name, followed by a percentage, a filter or both.
-_WAVE = re.compile(r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)")
+_WAVE_PATTERN = re.compile(
+    r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)"
+)
 
 #: A threshold at the end of a wave.
-_THRESHOLD = re.compile(r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<number>\d{1,9})(?P<unit>%?)")
+_THRESHOLD_PATTERN = re.compile(
+    r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<number>\d{1,9})(?P<unit>%?)"
+)
 
-#: The field of `RolloutWave` for each threshold and unit.
-_THRESHOLDS = {
+#: Maps each threshold name and unit to its `RolloutWave` field.
+_THRESHOLD_FIELDS = {
     ("max-failed", ""): "max_failed",
     ("max-failed", "%"): "max_failed_percent",
     ("min-succeeded", ""): "min_succeeded",
@@ -26,22 +30,22 @@ _THRESHOLDS = {
 }
 
 
-def read_wave(text: str) -> rollout_pb2.RolloutWave:
+def parse_wave(text: str) -> rollout_pb2.RolloutWave:
     """Parses a wave such as "canary: tags:lab", "10% region = north" or "10%; max-failed=2". Raises BadInput."""
-    if threshold := _THRESHOLD.fullmatch(text.strip()):
-        if (field := _THRESHOLDS.get((threshold["name"], threshold["unit"]))) is None:
+    if threshold := _THRESHOLD_PATTERN.fullmatch(text.strip()):
+        if (field := _THRESHOLD_FIELDS.get((threshold["name"], threshold["unit"]))) is None:
             raise BadInput(
                 f"{text.rpartition(';')[2].strip()!r} is not a valid threshold",
-                "write max-failed=N, max-failed=N%, min-succeeded=N or min-domains=N",
+                "use max-failed=N, max-failed=N%, min-succeeded=N or min-domains=N",
             )
-        wave = read_wave(threshold["wave"])
+        wave = parse_wave(threshold["wave"])
         setattr(wave, field, int(threshold["number"]))
         return wave
-    match = _WAVE.fullmatch(text.strip())
+    match = _WAVE_PATTERN.fullmatch(text.strip())
     if match is None or not (match["percent"] or match["filter"]):
         raise BadInput(
             f"{text!r} is not a valid wave",
-            "write a filter or a percentage, such as 'canary: tags:lab' or 10%",
+            "use a filter or a percentage, such as 'canary: tags:lab' or 10%",
         )
     return rollout_pb2.RolloutWave(
         name=match["name"] or "",
@@ -51,7 +55,7 @@ def read_wave(text: str) -> rollout_pb2.RolloutWave:
 
 
 def format_wave(wave: rollout_pb2.RolloutWave) -> str:
-    """Formats a wave in the syntax of `read_wave`."""
+    """Formats a wave in the syntax of `parse_wave`."""
     words = (
         wave.name and f"{wave.name}:",
         f"{wave.percent}%" if wave.percent else "",
@@ -60,7 +64,7 @@ def format_wave(wave: rollout_pb2.RolloutWave) -> str:
     values = {field.name: value for field, value in wave.ListFields()}
     thresholds = (
         f"{name}={values[field]}{unit}"
-        for (name, unit), field in _THRESHOLDS.items()
+        for (name, unit), field in _THRESHOLD_FIELDS.items()
         if field in values
     )
     return "; ".join([" ".join(filter(None, words)), *thresholds])
@@ -69,12 +73,13 @@ def format_wave(wave: rollout_pb2.RolloutWave) -> str:
 strategy_options = combined(
     option(
         "--wave WAVE",
-        "Nodes to update first: a filter, a percentage or both, with an optional name. Repeatable, in order. The"
-        " remaining nodes are the last wave. Thresholds follow semicolons, as in '10%; max-failed=5%': max-failed,"
-        " min-succeeded and min-domains.",
+        "Add a wave of nodes, selected by a filter, a percentage or both, with an optional name. "
+        "Repeatable; waves run in order, and the remaining nodes form the last wave. Append "
+        "max-failed, min-succeeded or min-domains thresholds after semicolons, as in '10%; "
+        "max-failed=5%'.",
         "strategy__waves",
         multiple=True,
-        type=read_wave,
+        type=parse_wave,
     ),
     option(
         "--max-unavailable N",
@@ -102,7 +107,7 @@ strategy_options = combined(
     ),
     option(
         "--node-timeout DURATION",
-        "How long an update may take before the node counts as silent. Default: 1h.",
+        "How long to wait for a node's update result before marking the node as silent. Default: 1h.",
         "strategy__node_timeout",
         type=parse_duration,
     ),

@@ -1,6 +1,6 @@
-"""Artifacts: the software versions that nodes may run, and the proof of their origin.
+"""Commands that manage artifacts and supply policies.
 
-The controller verifies them.
+An artifact is a software version that nodes may run, with evidence of its origin that the controller verifies.
 """
 
 from __future__ import annotations
@@ -17,8 +17,15 @@ import click
 from cryptography import x509
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.supply.measurements import efi_program, expected_measurements
-from souverix.cli.commands.supply.payloads import digest_of, release_files, upload_file
+from souverix.cli.commands.supply.measurements import (
+    compute_expected_measurements,
+    measure_efi_binary,
+)
+from souverix.cli.commands.supply.payloads import (
+    compute_file_digest,
+    read_release_files,
+    upload_file,
+)
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Minor, Wide
@@ -46,41 +53,42 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES
 from souverix.v1 import artifact_pb2, observation_pb2, supply_chain_pb2
 
-#: Largest file that is read into memory. Payloads are hashed in parts and can be larger.
+#: The size limit for files that are read into memory. Payloads are streamed and can be larger.
 MAX_FILE_BYTES = 16 * 1024 * 1024
 
-#: Bytes in one message of an upload.
-PIECE_BYTES = 128 * 1024
+#: The chunk size for uploads.
+CHUNK_BYTES = 128 * 1024
 
 _Request = TypeVar("_Request")
 
 
-def _state(verdict: Any) -> Cell:
+def _format_verdict_state(verdict: Any) -> Cell:
     return coloured(enum_field_name(verdict, "state") or "not verified yet")
 
 
-def _proved(artifact: artifact_pb2.Artifact) -> str:
-    proved, level = cell(artifact, "verdict.fulfilled"), artifact.verdict.slsa_build_level
-    return f"{proved} (SLSA {level})" if level else str(proved)
+def _format_satisfied_requirements(artifact: artifact_pb2.Artifact) -> str:
+    requirements, level = cell(artifact, "verdict.fulfilled"), artifact.verdict.slsa_build_level
+    return f"{requirements} (SLSA {level})" if level else str(requirements)
 
 
-def _signers(artifact: artifact_pb2.Artifact) -> str:
+def _format_signers(artifact: artifact_pb2.Artifact) -> str:
     findings = artifact.verdict.findings
     return ", ".join(dict.fromkeys(f.signer for f in findings if f.valid and f.signer))
 
 
-def _marks(artifact: artifact_pb2.Artifact) -> str:
-    marks = ["to be verified again"] if artifact.verdict_stale else []
-    marks += ["held back"] if artifact.held_back else []
-    marks += ["content missing"] if artifact.missing_content else []
-    marks += ["no way back"] if artifact.spec.irreversible_reason else []
-    return ", ".join([*marks, *(["conflict"] if artifact.conflicted_aspects else [])])
+def _format_flags(artifact: artifact_pb2.Artifact) -> str:
+    flags = ["reverification pending"] if artifact.verdict_stale else []
+    flags += ["held back"] if artifact.held_back else []
+    flags += ["content missing"] if artifact.missing_content else []
+    flags += ["irreversible"] if artifact.spec.irreversible_reason else []
+    return ", ".join([*flags, *(["conflict"] if artifact.conflicted_aspects else [])])
 
 
 irreversible_reason_option = option(
     "--irreversible-reason REASON",
-    "Why a node that has run this release cannot return to an earlier one, such as 'it migrates the database'. Nodes"
-    " then do not fall back from it, and no rollout undoes it. Empty: there is a way back.",
+    "Mark the release as irreversible for this reason, such as 'migrates the database'. Nodes that "
+    "have run it are not rolled back, either automatically or by a rollout. An empty value allows "
+    "rollbacks.",
 )
 
 ARTIFACTS = Resource(
@@ -92,32 +100,32 @@ ARTIFACTS = Resource(
     columns={
         "ARTIFACT": scoped_id,
         **columns_of("spec.kind", "spec.component", "spec.version"),
-        "STATE": lambda artifact: _state(artifact.verdict),
-        "PROVED": _proved,
-        Minor("SIGNED BY"): _signers,
+        "STATE": lambda artifact: _format_verdict_state(artifact.verdict),
+        "SATISFIES": _format_satisfied_requirements,
+        Minor("SIGNED BY"): _format_signers,
         Minor("AGE"): "update_time",
-        "MARKS": _marks,
+        "FLAGS": _format_flags,
         Wide("LABELS"): labels,
     },
     filters=(
-        option("--component NAME", "Only artifacts of this component."),
-        option("--component-version VERSION", "Only artifacts of this version.", "version"),
+        option("--component NAME", "Filter by component."),
+        option("--component-version VERSION", "Filter by component version.", "version"),
     ),
     spec_options=(irreversible_reason_option,),
 )
-FINDINGS = columns_of("evidence", "valid", "reason", "signer", "proves", "message")
-UNVERIFIED = {
+FINDING_COLUMNS = columns_of("evidence", "valid", "reason", "signer", "proves", "message")
+UNVERIFIED_NODE_COLUMNS = {
     **columns_of("node", "domain", "component", "version", "verdict"),
-    "ARTIFACT": lambda node: _state(node) if node.artifact else "",
-    "WHY": "reason",
+    "ARTIFACT": lambda node: _format_verdict_state(node) if node.artifact else "",
+    "REASON": "reason",
 }
 
-ARTIFACTS.add_get("The table shows their verdicts.")
+ARTIFACTS.add_get("The table includes each artifact's verification result.")
 ARTIFACTS.add_describe()
 ARTIFACTS.add_set("--irreversible-reason 'it migrates the database'")
 ARTIFACTS.add_delete(
-    "Nodes that run it are not changed, and its version can never name other content.",
-    more=[option("--force", "Delete it although its version is declared or runs.")],
+    "Nodes that run the artifact are not affected. Its version cannot be reused for different content.",
+    more=[option("--force", "Delete the artifact even if its version is declared or running.")],
 )
 add_edit(ARTIFACTS)
 add_label(ARTIFACTS)
@@ -129,10 +137,10 @@ def read_file(path: str) -> bytes:
     return read_bounded(Path(path), MAX_FILE_BYTES)
 
 
-def signature_in(data: bytes) -> bytes:
-    """Returns the raw signature. Accepts it raw, in base64, or in the bundle of `cosign sign-blob`."""
+def extract_signature(data: bytes) -> bytes:
+    """Extracts a signature from raw bytes, base64, or a `cosign sign-blob` bundle."""
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
-        bundle = json.loads(data)  # The first member is that of cosign 2.
+        bundle = json.loads(data)  # cosign 2 uses `base64Signature`.
         data = (bundle.get("base64Signature") or bundle["messageSignature"]["signature"]).encode()
     try:
         return base64.b64decode(b"".join(data.split()), validate=True)
@@ -140,48 +148,54 @@ def signature_in(data: bytes) -> bytes:
         return data
 
 
-def certificates_in(path: str) -> list[bytes]:
-    """Returns the certificates of a PEM file in DER. Raises BadInput and FilesUnusable."""
+def read_certificates(path: str) -> list[bytes]:
+    """Reads a PEM file and returns its certificates in DER format. Raises BadInput or FilesUnusable."""
     try:
-        return [to_der(each) for each in x509.load_pem_x509_certificates(read_file(path))]
+        return [
+            to_der(certificate) for certificate in x509.load_pem_x509_certificates(read_file(path))
+        ]
     except (ValueError, x509.InvalidVersion) as error:
-        raise BadInput(f"{path} contains no valid certificates in PEM: {error}") from error
+        raise BadInput(f"{path} contains no valid PEM certificates: {error}") from error
 
 
 @verbs.create.command("artifact")
 @ARTIFACTS.argument
 @option(
     "--kind",
-    "Kind of the artifact.",
+    "Artifact kind.",
     type=options.EnumChoice(supply_chain_pb2.ArtifactKind),
     required=True,
 )
 @option(
     "--component NAME",
-    "Name of the component, such as souverix-rempart. For the host's firmware, its hardware model.",
+    "Component name, such as souverix-rempart. For host firmware, use the hardware model.",
     required=True,
 )
 @option(
     "--component-version VERSION",
-    "Version, written like the desired version of nodes.",
+    "Component version, exactly as it appears in the nodes' desired state.",
     "version",
     required=True,
 )
 @option(
-    "--digest DIGEST", "SHA-256 of the payload, sha256:HEX, if it is not to be uploaded from here."
+    "--digest DIGEST",
+    "Payload digest (sha256:HEX), for registering the artifact without uploading its payload.",
 )
-@option("--payload FILE", "The payload. What the controller lacks of it is uploaded.")
+@option(
+    "--payload FILE", "Payload file to upload. Data that the controller already has is skipped."
+)
 @option(
     "--platform ARCH[/MODEL]=FILE",
-    "The payload for one architecture, such as amd64 or arm64, and perhaps one hardware model. Repeatable.",
+    "Payload for one architecture, such as amd64 or arm64, optionally limited to one hardware model. "
+    "Repeatable.",
     "platform_files",
     multiple=True,
 )
-@option("--no-upload", "Do not upload the payload: only its digest is declared.")
+@option("--no-upload", "Record the payload's digest without uploading the payload.")
 @irreversible_reason_option
 @option("--purl PURL", "Package URL of the payload.")
-@option("--payload-uri URI", "Address from which the payload can be downloaded.")
-@option("--sbom FILE", "The SBOM: CycloneDX or SPDX 2.3, in JSON. It is uploaded.", "sbom_file")
+@option("--payload-uri URI", "URI from which the payload can be downloaded.")
+@option("--sbom FILE", "SBOM to upload, in CycloneDX or SPDX 2.3 JSON format.", "sbom_file")
 @option(
     "--envelope FILE",
     "A DSSE envelope in JSON, or a Sigstore bundle that contains one. Repeatable.",
@@ -191,42 +205,45 @@ def certificates_in(path: str) -> list[bytes]:
 )
 @option(
     "--payload-signature FILE",
-    "The producer's signature of the payload: raw or base64, as `openssl dgst -sha256 -sign` writes it, or in the"
-    " bundle of `cosign sign-blob`.",
+    "The publisher's signature over the payload: `openssl dgst -sha256 -sign` output (raw or base64) "
+    "or a `cosign sign-blob` bundle.",
     "signature",
     type=read_file,
 )
 @option(
     "--certificates FILE",
-    "Certificates for --payload-signature, in PEM, in any order.",
-    type=certificates_in,
+    "PEM certificates for --payload-signature, in any order.",
+    type=read_certificates,
 )
 @option(
     "--expect-file PATH=FILE",
-    "The version installs FILE as PATH. If nodes measure PATH, their attestation accepts this change. Repeatable.",
+    "Declare that this version installs FILE at PATH, so that attestation accepts the new "
+    "measurement. Repeatable.",
     "expected_files",
     multiple=True,
 )
 @option(
     "--expect-agent DIRECTORY",
-    "The version updates the agent. DIRECTORY contains its Python packages.",
+    "Declare that this version updates the agent to the Python packages in DIRECTORY.",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
 )
 @option(
     "--expect-register REGISTER=DIGEST",
-    "Value of another register with this version, such as kernel. Repeatable.",
+    "Expected value of another measurement register, such as kernel, once this version is installed. "
+    "Repeatable.",
     "expected_registers",
     multiple=True,
 )
 @option(
     "--expect-kernel FILE",
-    "A kernel of this version, for attestation policies with --released-kernel. Repeatable.",
+    "A kernel shipped in this version, for attestation policies that use --released-kernel. Repeatable.",
     "kernels",
     multiple=True,
 )
 @option(
     "--expect-boot-loader FILE",
-    "An EFI program that runs before the kernel, such as shim or GRUB; or its digest, sha256:…. Repeatable.",
+    "An EFI binary that runs before the kernel, such as shim or GRUB, given as a file or as "
+    "sha256:HEX. Repeatable.",
     "boot_loaders",
     multiple=True,
 )
@@ -248,43 +265,43 @@ def create_artifact(
     boot_loaders: Sequence[str],
     **given: Any,
 ) -> None:
-    """Declare an artifact with its proofs, and show the verdict.
+    """Register an artifact with its signatures and attestations, and show the verification result.
 
-    An artifact is a version of a component that the nodes of its domain and below may run. Signed envelopes prove its
-    origin: DSSE with in-toto statements. The supply policy of the domain says whose signatures are trusted. A version
-    names its content for ever: other content needs another version.
+    An artifact is a component version that nodes in its domain and subdomains may run. Its origin is proven by signed
+    DSSE envelopes containing in-toto statements, and the domain's supply policy defines the trusted signers. Versions
+    are immutable, so different content requires a new version.
 
-    Call the controller of the artifact's domain, or one above it: the payload is uploaded there, and the controllers
-    and nodes below fetch it.
+    Connect to the controller of the artifact's domain or to an upstream controller. The payload is uploaded to that
+    controller, and downstream controllers and nodes fetch it from there.
 
-    With --expect-…, it also states what nodes measure once they have installed the version. This needs the role
-    domain-admin.
+    The --expect-… options declare the attestation measurements to expect once the version is installed. They require
+    the domain-admin role.
 
     \b
     souverixctl create artifact region-a/gw-2 --kind package --component gw --component-version 2 --payload gw.deb
     """
     if [given["digest"], payload, platform_files or None].count(None) != 2:
         raise BadInput(
-            "the digest of the payload is missing, or given twice",
-            "give one of --digest, --payload and --platform",
+            "exactly one of --digest, --payload and --platform is required",
+            "DROPHINT",
         )
     _, domain, _, id = name.split("/")
     request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id)
     spec = request.spec
     fill(spec, given)
     for document in documents:
-        spec.envelopes.append(envelope_of(session, document, domain, spec.envelopes))
+        spec.envelopes.append(prepare_envelope(session, document, domain, spec.envelopes))
     if signature:
-        spec.payload_signature.signature = signature_in(signature)
+        spec.payload_signature.signature = extract_signature(signature)
         spec.payload_signature.certificates.extend(certificates or ())
     elif certificates:
         raise BadInput(
-            "--certificates works only with --payload-signature",
-            "add --payload-signature; to add the certificates of an envelope, use 'souverixctl create envelope'",
+            "--certificates requires --payload-signature",
+            "to attach certificates to an envelope instead, use `souverixctl create envelope`",
         )
-    measurements = expected_measurements(expected_files, expect_agent, expected_registers)
-    measurements.kernels.extend(map(efi_program, kernels))
-    measurements.boot_loaders.extend(map(efi_program, boot_loaders))
+    measurements = compute_expected_measurements(expected_files, expect_agent, expected_registers)
+    measurements.kernels.extend(map(measure_efi_binary, kernels))
+    measurements.boot_loaders.extend(map(measure_efi_binary, boot_loaders))
     if measurements.ByteSize():
         spec.measurements.CopyFrom(measurements)
     if sbom_file:
@@ -295,31 +312,35 @@ def create_artifact(
     spec.has_templates = {_has_templates(file) for file, _ in contents} == {True}
     for file, content in contents:
         if no_upload or given["validate_only"]:
-            content.digest = digest_of(file)
+            content.digest = compute_file_digest(file)
         else:
             content.digest = upload_file(session, file, domain).digest
-            session.output.note(f"{file} is uploaded, for the nodes of {domain} and below")
+            session.output.note(f"uploaded {file} for {domain} and its subdomains")
     if platform_files:
-        listed = platform_list(
-            (platform_name(each.platform.architecture, each.platform.hardware_model), each.digest)
-            for each in spec.platforms
+        platform_index = platform_list(
+            (
+                platform_name(entry.platform.architecture, entry.platform.hardware_model),
+                entry.digest,
+            )
+            for entry in spec.platforms
         )
-        spec.digest = sha256_digest(listed.encode())
+        spec.digest = sha256_digest(platform_index.encode())
     present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
 
 
 def _has_templates(path: str) -> bool:
     with Path(path).open("rb") as file:
-        return bool(release_files(file, path).templates)
+        return bool(read_release_files(file, path).templates)
 
 
 def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]:
-    """Adds the platform of an option. Returns its file and its content. Raises BadInput."""
+    """Adds a --platform value to `spec`, and returns its file path and the new platform entry. Raises BadInput."""
     name, _, file = text.partition("=")
     architecture, _, model = name.partition("/")
     if not (architecture and file):
         raise BadInput(
-            f"{text!r} is not ARCH[/MODEL]=FILE", "write it like arm64=gateway-arm64.tar"
+            f"invalid --platform {text!r}: expected ARCH[/MODEL]=FILE",
+            "use a value such as arm64=gateway-arm64.tar",
         )
     platform = {"architecture": oci_architecture(architecture), "hardware_model": model}
     return file, spec.platforms.add(platform=platform)
@@ -328,19 +349,19 @@ def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]
 @verbs.create.command("envelope")
 @ARTIFACTS.argument
 @click.argument("document", metavar="FILE", type=read_file)
-@option("--certificates FILE", "Certificates in PEM, in any order.", type=certificates_in)
+@option("--certificates FILE", "PEM certificates, in any order.", type=read_certificates)
 @options.change_options
 def attach_envelope(session: Session, document: bytes, **given: Any) -> None:
-    """Add a signed envelope to an artifact. It is provenance, a statement about its SBOM, or a verification summary.
+    """Attach signed provenance, an SBOM attestation or a verification summary to an artifact.
 
-    FILE is a DSSE envelope, or a Sigstore bundle that contains one. To add or renew the certificates of an existing
-    envelope, give the envelope again with --certificates.
+    FILE is a DSSE envelope or a Sigstore bundle that contains one. To add or renew an existing envelope's certificates,
+    attach it again with --certificates.
 
     \b
     souverixctl create envelope edge-zone-b1/rempart-1-4-7 summary.json
     """
     request = artifact_pb2.AttachEnvelopeRequest(
-        envelope=envelope_of(session, document, given["name"].split("/")[1])
+        envelope=prepare_envelope(session, document, given["name"].split("/")[1])
     )
     fill(request.envelope, given)
     reply = send(session, request, given)
@@ -360,7 +381,7 @@ def upload_content(session: Session, name: str, files: Sequence[str]) -> None:
     souverixctl create content region-a/gw-2 gw.deb gw.cdx.json
     """
     artifact = session.connection.call(artifact_pb2.GetArtifactRequest(name=name)).artifact
-    uploaded = [file for file in files if _upload_if_named(session, artifact, file)]
+    uploaded = [file for file in files if _upload_if_referenced(session, artifact, file)]
     if not uploaded:
         raise BadInput(
             f"none of the files belongs to artifact {scoped_id(artifact)}",
@@ -371,9 +392,9 @@ def upload_content(session: Session, name: str, files: Sequence[str]) -> None:
         session.output.note(f"{file}: {outcome}")
 
 
-def _upload_if_named(session: Session, artifact: artifact_pb2.Artifact, file: str) -> bool:
-    """Uploads a file if the artifact names its digest, and returns whether it does."""
-    spec, digest = artifact.spec, digest_of(file)
+def _upload_if_referenced(session: Session, artifact: artifact_pb2.Artifact, file: str) -> bool:
+    """Uploads a file if the artifact references its digest. Returns whether the file was uploaded."""
+    spec, digest = artifact.spec, compute_file_digest(file)
     contents: list[Any] = [spec, *spec.platforms]
     layers = [payload for content in spec.platforms for payload in content.payloads]
     if any(content.sbom.digest == digest for content in contents):
@@ -389,10 +410,10 @@ def _upload_if_named(session: Session, artifact: artifact_pb2.Artifact, file: st
 
 @verbs.get.command("verdict")
 @ARTIFACTS.argument
-@option("--for-domain DOMAIN", "Use the trust settings of this domain below.")
+@option("--for-domain DOMAIN", "Verify against this subdomain's supply policy.")
 @listing.options()
 def verify_artifact(session: Session, **given: Any) -> None:
-    """Verify an artifact now, and show the result of each proof. Nothing is written.
+    """Verify an artifact and show the result for each piece of evidence. The result is not stored.
 
     \b
     souverixctl get verdict region-a/rempart-1-4-7 --for-domain edge-zone-a1
@@ -406,10 +427,10 @@ def verify_artifact(session: Session, **given: Any) -> None:
 @options.out_option
 @listing.options(formats=())
 def write_summary(session: Session, name: str, path: str) -> None:
-    """Write the signed verification summary of an artifact. It is a SLSA VSA in a DSSE envelope, signed by the
-    artifact's controller.
+    """Export an artifact's signed verification summary.
 
-    Domains below that have neither the SBOM nor the build's attestations can use it as proof: `create envelope`.
+    The summary is a SLSA VSA in a DSSE envelope, signed by the artifact's controller. Subdomains that have neither the
+    SBOM nor the build attestations can attach it as evidence with `create envelope`.
 
     \b
     souverixctl get verification-summary region-a/rempart-1-4-7 --out summary.json
@@ -417,8 +438,8 @@ def write_summary(session: Session, name: str, path: str) -> None:
     _, artifact = ARTIFACTS.fetch(session, name)
     if not artifact.verdict.summary or artifact.verdict_stale:
         raise BadInput(
-            f"{options.short_name(name)} has no valid summary: its state is {_state(artifact.verdict)}",
-            f"see the reason with: souverixctl get verdict {options.short_name(name)}",
+            f"{options.short_name(name)} has no valid summary: its state is {_format_verdict_state(artifact.verdict)}",
+            f"for details, run: souverixctl get verdict {options.short_name(name)}",
         )
     if path == "-":
         click.echo(artifact.verdict.summary.decode())
@@ -430,45 +451,51 @@ def write_summary(session: Session, name: str, path: str) -> None:
 def upload_sbom(session: Session, document: bytes, domain: str) -> observation_pb2.BlobRef:
     """Uploads an SBOM to the controller, which validates it. Raises Refused."""
     reply = session.connection.call(
-        partial(_pieces, artifact_pb2.UploadSbomRequest, document, domain)
+        partial(_iter_upload_requests, artifact_pb2.UploadSbomRequest, document, domain)
     )
     return reply.sbom
 
 
-def envelope_of(
+def prepare_envelope(
     session: Session,
     document: bytes,
     domain: str,
     others: Iterable[artifact_pb2.SignedEnvelope] = (),
 ) -> artifact_pb2.SignedEnvelope:
-    """Returns an envelope. One that does not fit into the log beside `others` is uploaded. Raises Refused."""
-    if len(document) + sum(each.ByteSize() for each in others) <= MAX_ENVELOPE_BYTES:
+    """Wraps `document` in a `SignedEnvelope`. Raises Refused.
+
+    The document is stored inline if it fits within the size limit together with the artifact's other envelopes,
+    `others`. Otherwise it is uploaded to `domain` as a blob.
+    """
+    if len(document) + sum(envelope.ByteSize() for envelope in others) <= MAX_ENVELOPE_BYTES:
         return artifact_pb2.SignedEnvelope(document=document)
     return artifact_pb2.SignedEnvelope(blob=_upload_envelope(session, document, domain))
 
 
 def _upload_envelope(session: Session, document: bytes, domain: str) -> observation_pb2.BlobRef:
     reply = session.connection.call(
-        partial(_pieces, artifact_pb2.UploadEnvelopeRequest, document, domain)
+        partial(_iter_upload_requests, artifact_pb2.UploadEnvelopeRequest, document, domain)
     )
     return reply.blob
 
 
-def _pieces(request: Callable[..., _Request], document: bytes, domain: str) -> Iterator[_Request]:
-    for offset in range(0, len(document), PIECE_BYTES):
-        yield request(data=document[offset : offset + PIECE_BYTES], domain=domain)
+def _iter_upload_requests(
+    request: Callable[..., _Request], document: bytes, domain: str
+) -> Iterator[_Request]:
+    for offset in range(0, len(document), CHUNK_BYTES):
+        yield request(data=document[offset : offset + CHUNK_BYTES], domain=domain)
 
 
 def present_verdict(session: Session, reply: Any, done: str) -> None:
-    """Shows the reply to a write of an artifact, with the verdict."""
+    """Prints the result of an artifact write, followed by its verification result."""
     present_write(session, reply, done)
     if session.output.is_table:
         _show_verdict(session, reply.artifact.verdict)
 
 
 def _show_verdict(session: Session, verdict: artifact_pb2.ArtifactVerdict) -> None:
-    session.output.line(_state(verdict), f"by {verdict.verifier or 'no controller yet'}")
-    show_table(session, FINDINGS, verdict.findings, "there is no evidence")
+    session.output.line(_format_verdict_state(verdict), f"by {verdict.verifier or '(none)'}")
+    show_table(session, FINDING_COLUMNS, verdict.findings, "no evidence")
 
 
 POLICIES = Resource(
@@ -481,14 +508,15 @@ POLICIES = Resource(
     spec_options=(
         option(
             "--gate",
-            "What happens with desired versions that are not verified.",
+            "How to handle desired versions that are not verified.",
             "enforcement",
             type=options.EnumChoice(artifact_pb2.EnforcementMode),
         ),
         option(
             "--severity-limit",
-            "Refuse a release with a vulnerability above this severity when it is newly declared. What is in force"
-            " stays, and an undo is never refused. critical refuses nothing.",
+            "Reject newly declared releases that have a vulnerability above this severity. Active "
+            "releases and rollbacks with `rollout undo` are not affected. `critical` disables the "
+            "limit.",
             type=click.Choice(
                 ("unimportant", "low", "medium", "high", "critical"), case_sensitive=False
             ),
@@ -496,8 +524,8 @@ POLICIES = Resource(
     ),
 )
 POLICIES.add_describe(
-    "It says whose signatures a domain trusts, and which proofs it requires. It is combined with those of the domains"
-    " above: the strictest gate applies, and all requirements."
+    "A supply policy defines a domain's trusted signers and required evidence. It is combined with "
+    "the policies of ancestor domains: the strictest gate and all requirements apply."
 )
 add_edit(POLICIES)
 POLICIES.add_set(

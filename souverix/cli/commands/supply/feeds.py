@@ -1,4 +1,4 @@
-"""Feeds: the advisories that a controller has."""
+"""Commands that list and import a controller's security advisory feeds."""
 
 from __future__ import annotations
 
@@ -17,38 +17,40 @@ from souverix.client.errors import BadInput
 from souverix.settings.options import option
 from souverix.v1 import advisory_feed_pb2
 
-# At 32 kbit/s, a piece arrives well before the controller gives up.
-PIECE_BYTES = 64 * 1024
+# Small enough that a chunk arrives well within the controller's timeout, even at 32 kbit/s.
+CHUNK_BYTES = 64 * 1024
 
 
-def _state(feed: advisory_feed_pb2.Feed) -> str:
+def _format_state(feed: advisory_feed_pb2.Feed) -> str:
     if not feed.HasField("content_time"):
-        return "single records only"
+        return "individual records only"
     return "stale" if feed.stale else "current"
 
 
-FEEDS: Columns = {
+FEED_COLUMNS: Columns = {
     "ECOSYSTEM": "ecosystem",
     "ADVISORIES": "advisory_count",
     "UNREADABLE": "unreadable_count",
     "AGE": lambda feed: format_age(feed.content_time),
-    "STATE": _state,
+    "STATE": _format_state,
 }
 
 
 @verbs.get.command("feeds")
 @listing.options(advisory_feed_pb2.ListFeedsRequest)
 def list_feeds(session: Session, **given: Any) -> None:
-    """List the feeds of advisories at the controller that you ask, with their age.
+    """List the controller's advisory feeds and their age.
 
-    AGE is that of the newest record in the last whole archive, not that of its import. A controller gets from its
-    parent the feeds of the ecosystems that its SBOMs name.
+    AGE is the age of the newest record in the last complete archive, not the time since the import. A controller
+    receives feeds from its parent for the ecosystems that appear in its SBOMs.
 
     \b
     souverixctl get feeds
     """
-    empty = "no feeds: import one here or above, with `souverixctl create advisories FILE`"
-    reply = listing.send_list(session, advisory_feed_pb2.ListFeedsRequest(), given, FEEDS, empty)
+    empty_note = "no feeds; import one on this controller or upstream with `souverixctl create advisories FILE`"
+    reply = listing.send_list(
+        session, advisory_feed_pb2.ListFeedsRequest(), given, FEED_COLUMNS, empty_note
+    )
     for source, problem in sorted(reply.problems.items()):
         session.output.warn(f"{source}: {problem}")
 
@@ -57,15 +59,16 @@ def list_feeds(session: Session, **given: Any) -> None:
 @click.argument("path", metavar="FILE")
 @option(
     "--complete",
-    "Count the archive as whole, although it is much smaller than the one before.",
+    "Treat the archive as complete even if it is much smaller than the previous archive.",
     is_flag=True,
 )
 @options.reason_of_calls
 def import_advisories(session: Session, path: str, complete: bool) -> None:
-    """Import a zip archive of OSV records, or one record. The controllers below get them, too.
+    """Import a zip archive of OSV records, or a single record. Advisories are replicated to downstream controllers.
 
-    An archive stands for all that is known about its ecosystems: a package that it does not name is not affected. One
-    record in JSON adds only itself. A damaged archive changes nothing, and an old one takes nothing back.
+    An archive is assumed to be complete for its ecosystems, so packages that it does not mention are considered
+    unaffected. A single JSON record adds only that advisory. A corrupt archive is rejected, and an older archive never
+    overwrites newer records.
 
     \b
     souverixctl create advisories all.zip
@@ -74,41 +77,49 @@ def import_advisories(session: Session, path: str, complete: bool) -> None:
     if path.startswith(("http://", "https://")):
         raise BadInput(
             "FILE cannot be a URL",
-            "download it, or add it to [[advisories.sources]] in the controller's settings",
+            "download the file first, or add the URL to [[advisories.sources]] in the controller "
+            "configuration",
         )
     with Path(path).open("rb") as file, session.output.progress() as progress:
         if not file.seekable():
-            raise BadInput(f"{path} is a pipe", "save it to a file, and import that")
+            raise BadInput(
+                f"cannot import from {path} because it is a pipe",
+                "save the data to a regular file first",
+            )
         task = progress.add_task("importing", total=Path(path).stat().st_size)
 
-        def pieces() -> Iterator[advisory_feed_pb2.ImportAdvisoriesRequest]:
+        def iter_requests() -> Iterator[advisory_feed_pb2.ImportAdvisoriesRequest]:
             yield advisory_feed_pb2.ImportAdvisoriesRequest(complete=complete)
             offset = 0
-            while data := os.pread(file.fileno(), PIECE_BYTES, offset):
+            while data := os.pread(file.fileno(), CHUNK_BYTES, offset):
                 yield advisory_feed_pb2.ImportAdvisoriesRequest(data=data)
                 offset += len(data)
                 progress.update(task, completed=offset)
 
-        reply = session.connection.call(pieces)
-    present(session, reply, lambda: _show(session, reply))
+        reply = session.connection.call(iter_requests)
+    present(session, reply, lambda: _show_import_result(session, reply))
 
 
-def _show(session: Session, reply: advisory_feed_pb2.ImportAdvisoriesResponse) -> None:
+def _show_import_result(
+    session: Session, reply: advisory_feed_pb2.ImportAdvisoriesResponse
+) -> None:
     output = session.output
     output.line(
-        f"advisories: {reply.changed_count} new or changed, {reply.known_count} not newer than those here, "
+        f"advisories: {reply.changed_count} new or changed, {reply.known_count} already up to date, "
         f"{reply.unreadable_count} unreadable"
     )
     if reply.feeds:
-        show_table(session, FEEDS, reply.feeds)
+        show_table(session, FEED_COLUMNS, reply.feeds)
     if reply.skipped_count:
-        output.note(f"left out, because their ecosystems cannot be matched: {reply.skipped_count}")
+        output.note(
+            f"advisories skipped because their ecosystem is unsupported: {reply.skipped_count}"
+        )
     for record in reply.unreadable:
-        output.warn(f"{record.file} is left out: {record.reason}")
+        output.warn(f"skipped {record.file}: {record.reason}")
     for ecosystem in reply.partial_ecosystems:
         output.warn(
-            f"the age of {ecosystem} stays, because the archive is much smaller than the one before; "
-            "if it is whole, import it again with --complete"
+            f"the {ecosystem} feed was not marked as refreshed, because the archive is much smaller "
+            "than the previous one; if the archive is complete, import it again with --complete"
         )
     for replica in reply.pending_replicas:
-        output.warn(f"replica {replica} may not have them yet")
+        output.warn(f"replica {replica} may not have received the advisories yet")

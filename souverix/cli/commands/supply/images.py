@@ -13,8 +13,8 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
-from souverix.cli.commands.supply.artifacts import envelope_of, present_verdict, upload_sbom
-from souverix.cli.commands.supply.payloads import claim_held, upload_file
+from souverix.cli.commands.supply.artifacts import prepare_envelope, present_verdict, upload_sbom
+from souverix.cli.commands.supply.payloads import try_reuse_payload, upload_file
 from souverix.cli.images import layout
 from souverix.cli.images.evidence import Evidence, Sbom, Signed, evidence_of
 from souverix.cli.images.source import Reader, Source
@@ -28,7 +28,7 @@ from souverix.payloads.platforms import oci_architecture
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2, release_pb2, supply_chain_pb2
 
-#: Longest id of an artifact.
+#: The maximum length of an artifact ID.
 MAX_ID_LENGTH = 63
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -38,32 +38,32 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @click.argument("reference")
 @option(
     "--domain DOMAIN",
-    "Domain of the artifact. Its nodes and those below may run the image.",
+    "The artifact's domain. Nodes in this domain and its subdomains may run the image.",
     required=True,
 )
 @option(
     "--id ID",
-    "Id of the artifact. Default: component and version, such as gateway-2-0.",
+    "Artifact ID. Default: derived from the component and version, such as gateway-2-0.",
     "artifact_id",
 )
-@option("--component NAME", "Name of the component. Default: the last part of the image's name.")
-@option("--component-version VERSION", "Version of the release. Default: the tag.", "version")
+@option("--component NAME", "Component name. Default: the last part of the image name.")
+@option("--component-version VERSION", "Component version. Default: the image tag.", "version")
 @option(
     "--architecture ARCH",
-    "Import only this platform, such as arm64. Repeatable. Default: all for Linux.",
+    "Import only this architecture, such as arm64. Repeatable. Default: all Linux platforms.",
     "platforms",
     multiple=True,
 )
 @option(
     "--auth-file FILE",
-    "File with the registry's login. Default: those of podman and Docker.",
+    "Registry credentials file. Default: the podman and Docker credentials.",
     type=_FILE,
 )
 @option(
-    "--registry-ca FILE", "Certificate of the registry's authority, in PEM.", "ca_file", type=_FILE
+    "--registry-ca FILE", "The registry's CA certificate, in PEM format.", "ca_file", type=_FILE
 )
 @option(
-    "--plain-http", "Reach the registry without TLS. One on this machine does not need the option."
+    "--plain-http", "Connect to the registry without TLS. Not needed for a registry on localhost."
 )
 @options.write_options
 def create_image(
@@ -75,22 +75,22 @@ def create_image(
     plain_http: bool,
     **given: Any,
 ) -> None:
-    """Import a container image as an artifact, with its signatures, attestations and SBOMs, and show the verdict.
+    """Import a container image with its signatures, attestations and SBOMs, and show the verification result.
 
     REFERENCE is HOST/REPOSITORY:TAG, HOST/REPOSITORY@DIGEST, or oci:DIRECTORY[:TAG] for an OCI layout. The tag is
-    resolved once, and each blob is checked against its digest. Only what the controller lacks is transferred.
+    resolved once, and each blob is checked against its digest. Blobs that the controller already has are skipped.
 
-    Run it again to continue after an interruption, or to add platforms, signatures and attestations.
+    Run the command again to resume an interrupted import, or to add platforms, signatures and attestations.
 
     \b
     souverixctl create image registry.example.org/plant/gateway:2.0 --domain global
     souverixctl create image oci:./gateway --component-version 2.0 --architecture arm64 --domain region-a
     """
-    # Not at the top: httpx is slow to load, and the list of kinds loads this module.
+    # Imported lazily, because httpx is slow to load and listing resource kinds imports this module.
     from souverix.cli.images.repository import Repository
 
-    _ = session.connection  # A mistake in the own settings is told before the registry is asked.
-    architectures = [oci_architecture(each.removeprefix("linux/")) for each in platforms]
+    _ = session.connection  # Report an invalid context before contacting the registry.
+    architectures = [oci_architecture(platform.removeprefix("linux/")) for platform in platforms]
     try:
         with ExitStack() as connections:
             if reference.startswith(layout.PREFIX):
@@ -100,19 +100,19 @@ def create_image(
                     reference, plain_http=plain_http, ca_file=ca_file, auth_file=auth_file
                 )
                 connections.callback(source.client.close)
-            _Import(session, source, list(dict.fromkeys(architectures)), given).run()
+            _ImageImporter(session, source, list(dict.fromkeys(architectures)), given).run()
     except oci.InvalidImage as error:
-        raise BadInput(f"{reference} cannot be imported: {error}") from error
+        raise BadInput(f"cannot import {reference}: {error}") from error
 
 
-def default_id(component: str, version: str) -> str:
-    """Returns the id of an artifact for a release. The version is kept whole if the two are too long."""
+def default_artifact_id(component: str, version: str) -> str:
+    """Derives an artifact ID from a component and version, truncating from the left to preserve the version."""
     text = re.sub(r"[^a-z0-9]+", "-", f"{component}-{version}".lower())
     return text[-MAX_ID_LENGTH:].strip("-")
 
 
-class _Import:
-    """The import of one image. The artifact is written last, so that it never names content that is missing."""
+class _ImageImporter:
+    """Imports one image. The artifact is written last, so that it never references missing content."""
 
     def __init__(
         self, session: Session, source: Source, architectures: Sequence[str], given: dict[str, Any]
@@ -122,8 +122,8 @@ class _Import:
         self._images = self._reader.images(architectures)
         if not given["version"] and source.tag in ("", "latest"):
             raise BadInput(
-                "the reference does not tell the version of the image",
-                "add --component-version: a version names one image for ever",
+                "cannot derive a version from an image reference that is untagged or tagged latest",
+                "add --component-version; a version is permanently bound to one image",
             )
         self._spec = artifact_pb2.ArtifactSpec(
             kind=supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE,
@@ -131,25 +131,31 @@ class _Import:
             version=given["version"] or source.tag,
             digest=self._reader.digest,
             payload_uri=source.uri(self._reader.digest),
-            platforms=map(_content_of, self._images),
+            platforms=map(_build_platform_content, self._images),
         )
-        self._id = given["artifact_id"] or default_id(self._spec.component, self._spec.version)
+        self._id = given["artifact_id"] or default_artifact_id(
+            self._spec.component, self._spec.version
+        )
         self._name = f"{self._domain}/{self._id}"
         self._existing = self._earlier_import()
 
     def run(self) -> None:
-        """Uploads what the controller lacks, writes the artifact, and shows its verdict."""
+        """Uploads missing content, creates or updates the artifact, and prints its verification result."""
         architectures = ", ".join(image.architecture for image in self._images)
-        self._session.output.note(f"the image is {self._spec.digest}, for {architectures}")
+        self._session.output.note(f"resolved image {self._spec.digest} for {architectures}")
         existing = self._existing
         if existing is not None:
-            held = {content.platform.architecture for content in existing.spec.platforms}
+            existing_architectures = {
+                content.platform.architecture for content in existing.spec.platforms
+            }
             self._spec.CopyFrom(existing.spec)
             self._spec.platforms.extend(
-                _content_of(each) for each in self._images if each.architecture not in held
+                _build_platform_content(image)
+                for image in self._images
+                if image.architecture not in existing_architectures
             )
         self._add_evidence()
-        # A refusal comes before the long transfer.
+        # Validate first, so that an invalid request fails before the long upload.
         self._send(self._spec, validate_only=True)
         self._upload_payloads()
         reply = self._send(self._spec)
@@ -168,7 +174,7 @@ class _Import:
         return send(self._session, request, self._given | options)
 
     def _earlier_import(self) -> artifact_pb2.Artifact | None:
-        """Returns the artifact of an earlier import. Raises BadInput if it is another release."""
+        """Returns the artifact from a previous import, if any. Raises BadInput if it is for a different release."""
         request = artifact_pb2.GetArtifactRequest(
             name=f"domains/{self._domain}/artifacts/{self._id}"
         )
@@ -181,74 +187,86 @@ class _Import:
         old, new = artifact.spec, self._spec
         if (old.component, old.version) != (new.component, new.version):
             raise BadInput(
-                f"artifact {self._name} is {old.component} {old.version}", "give another --id"
+                f"artifact {self._name} already exists for {old.component} {old.version}",
+                "choose a different --id",
             )
         if old.digest != new.digest:
             raise BadInput(
-                f"{old.component} {old.version} is {old.digest} for ever, but the reference names {new.digest}",
-                "if the tag was moved on purpose, import the image with another --component-version",
+                f"{old.component} {old.version} is permanently bound to {old.digest}, but the "
+                f"reference resolves to {new.digest}",
+                "if the tag was moved intentionally, import the image with a new --component-version",
             )
         return artifact
 
     def _add_evidence(self) -> None:
         spec, warn = self._spec, self._session.output.warn
-        holders: dict[str, artifact_pb2.ArtifactSpec | release_pb2.PlatformContent]
-        holders = {content.digest: content for content in spec.platforms} | {spec.digest: spec}
-        found = {digest: evidence_of(self._reader, digest, warn) for digest in holders}
-        # Signatures come first, so that they are in the log, from which nodes get them.
-        for signed in sorted(found[spec.digest].signatures, key=lambda each: len(each.document)):
+        targets: dict[str, artifact_pb2.ArtifactSpec | release_pb2.PlatformContent]
+        targets = {content.digest: content for content in spec.platforms} | {spec.digest: spec}
+        evidence_by_digest = {digest: evidence_of(self._reader, digest, warn) for digest in targets}
+        # Add signatures first, so that they fit inline in the event log, which is where nodes get them from.
+        for signed in sorted(
+            evidence_by_digest[spec.digest].signatures,
+            key=lambda signature: len(signature.document),
+        ):
             self._add_envelope(signed)
-        if not found[spec.digest].signatures:
-            warn(_unsigned(found))
-        for digest, holder in holders.items():
-            for signed in found[digest].attestations:
+        if not evidence_by_digest[spec.digest].signatures:
+            warn(_format_unsigned_warning(evidence_by_digest))
+        for digest, target in targets.items():
+            for signed in evidence_by_digest[digest].attestations:
                 self._add_envelope(signed)
-            self._add_sbom(holder, found[digest].sboms)
+            self._add_sbom(target, evidence_by_digest[digest].sboms)
 
     def _add_envelope(self, signed: Signed) -> None:
         envelopes = self._spec.envelopes
-        if any(each.document == signed.document for each in envelopes):
+        if any(existing.document == signed.document for existing in envelopes):
             return
-        envelope = envelope_of(self._session, signed.document, self._domain, envelopes)
+        envelope = prepare_envelope(self._session, signed.document, self._domain, envelopes)
         envelope.certificates.extend(signed.certificates)
-        if all(each.blob.digest != oci.digest_of(signed.document) for each in envelopes):
+        if all(existing.blob.digest != oci.digest_of(signed.document) for existing in envelopes):
             envelopes.append(envelope)
 
     def _add_sbom(
-        self, holder: artifact_pb2.ArtifactSpec | release_pb2.PlatformContent, sboms: Sequence[Sbom]
+        self, target: artifact_pb2.ArtifactSpec | release_pb2.PlatformContent, sboms: Sequence[Sbom]
     ) -> None:
-        """Takes one SBOM, because attestations of two would contradict each other. An earlier choice stays."""
+        """Attaches at most one SBOM, because attestations for two would conflict. An SBOM attached earlier is kept."""
         for sbom in sboms:
-            if holder.sbom.digest not in ("", oci.digest_of(sbom.document)):
+            if target.sbom.digest not in ("", oci.digest_of(sbom.document)):
                 self._session.output.note(
-                    f"another SBOM of {holder.digest[:19]} is left out: it has one"
+                    f"skipped an additional SBOM for {target.digest[:19]}: only one SBOM can be attached"
                 )
                 continue
-            if not (holder.sbom.digest or self._is_believed(sbom, holder.digest)):
+            if not (target.sbom.digest or self._is_believed(sbom, target.digest)):
                 continue
             try:
-                holder.sbom.CopyFrom(upload_sbom(self._session, sbom.document, self._domain))
+                target.sbom.CopyFrom(upload_sbom(self._session, sbom.document, self._domain))
             except Refused as refused:
                 if refused.metadata.get("field") != "data":
                     raise
                 self._session.output.warn(
-                    f"an SBOM of {holder.digest[:19]} is left out: {refused.message}"
+                    f"skipped an SBOM for {target.digest[:19]}: {refused.message}"
                 )
                 continue
             if sbom.attestation:
                 self._add_envelope(sbom.attestation)
 
     def _is_believed(self, sbom: Sbom, digest: str) -> bool:
-        """Tells whether to take an SBOM. Whoever can push can attach one, and it decides who is "not affected"."""
+        """Returns whether an SBOM is trustworthy enough to import.
+
+        Anyone with push access to the registry can attach an SBOM, and a forged SBOM could hide vulnerabilities.
+        """
         if sbom.is_in_image:
             return True
-        warn, what = self._session.output.warn, f"an SBOM of {digest[:19]}"
+        warn, description = self._session.output.warn, f"an SBOM for {digest[:19]}"
         if not self._has_signers:
-            warn(f"{what} is taken unverified: domain {self._domain} trusts no signer")
+            warn(
+                f"accepted {description} without verification: domain {self._domain} has no trusted signers"
+            )
             return True
         if sbom.attestation and self._is_trusted(sbom.attestation):
             return True
-        warn(f"{what} is left out: no signer whom domain {self._domain} trusts has attested it")
+        warn(
+            f"skipped {description}: it is not attested by a signer that domain {self._domain} trusts"
+        )
         return False
 
     @cached_property
@@ -257,59 +275,64 @@ class _Import:
         return bool(self._session.connection.call(request).policy.effective.signers)
 
     def _is_trusted(self, signed: Signed) -> bool:
-        """Asks the controller for its verdict on the artifact with this envelope alone."""
+        """Returns whether the controller trusts the envelope's signer, using a dry run with only this envelope."""
         trial = artifact_pb2.ArtifactSpec()
         trial.CopyFrom(self._spec)
         del trial.envelopes[:]
-        trial.envelopes.append(envelope_of(self._session, signed.document, self._domain))
+        trial.envelopes.append(prepare_envelope(self._session, signed.document, self._domain))
         trial.envelopes[0].certificates.extend(signed.certificates)
         findings = self._send(trial, validate_only=True).artifact.verdict.findings
-        return any(each.signer for each in findings if each.evidence == "envelopes[0]")
+        return any(finding.signer for finding in findings if finding.evidence == "envelopes[0]")
 
     def _upload_payloads(self) -> None:
-        """A dry run leaves out the layers. The verdict needs the other blobs."""
-        session, is_dry = self._session, self._given["validate_only"]
+        """Uploads the missing blobs. A dry run skips the layers, but uploads the blobs needed for verification."""
+        session, is_dry_run = self._session, self._given["validate_only"]
         blobs = {
             blob.digest: blob
             for image in self._images
             for blob in image.blobs
-            if not (is_dry and blob in image.layers)
+            if not (is_dry_run and blob in image.layers)
         }.values()
-        lacking = [
+        missing_blobs = [
             blob
             for blob in blobs
-            if not claim_held(session, blob.digest, blob.size_bytes, self._domain)
+            if not try_reuse_payload(session, blob.digest, blob.size_bytes, self._domain)
         ]
         with tempfile.TemporaryDirectory(prefix="souverixctl-") as directory:
             path = Path(directory) / "blob"
-            for number, blob in enumerate(lacking, 1):
+            for number, blob in enumerate(missing_blobs, 1):
                 with session.output.progress() as progress:
                     task = progress.add_task(
-                        f"reading {number} of {len(lacking)}", total=blob.size_bytes
+                        f"reading {number} of {len(missing_blobs)}", total=blob.size_bytes
                     )
                     self._reader.save(blob, path, partial(progress.advance, task))
                 upload_file(session, str(path), self._domain)
-        size_bytes = sum(blob.size_bytes for blob in lacking)
+        size_bytes = sum(blob.size_bytes for blob in missing_blobs)
         session.output.note(
-            f"{counted(len(lacking), 'payload')} uploaded ({size_bytes:,} bytes);"
-            f" the controller had {len(blobs) - len(lacking)}"
+            f"{counted(len(missing_blobs), 'payload')} uploaded ({size_bytes:,} bytes); "
+            f"{len(blobs) - len(missing_blobs)} already present"
         )
 
 
-def _content_of(image: oci.Image) -> release_pb2.PlatformContent:
+def _build_platform_content(image: oci.Image) -> release_pb2.PlatformContent:
     return release_pb2.PlatformContent(
         platform=release_pb2.Platform(architecture=image.architecture),
         digest=image.manifest.digest,
         image_id=image.id,
         payloads=[
-            release_pb2.PayloadRef(digest=each.digest, size_bytes=each.size_bytes)
-            for each in image.blobs
+            release_pb2.PayloadRef(digest=blob.digest, size_bytes=blob.size_bytes)
+            for blob in image.blobs
         ],
     )
 
 
-def _unsigned(found: dict[str, Evidence]) -> str:
-    signed = [digest for digest, evidence in found.items() if evidence.signatures]
-    if signed:
-        return f"only manifests are signed, not the index: sign it, or import one by its digest, such as {signed[0]}"
-    return "no signature of cosign was found for the image"
+def _format_unsigned_warning(evidence_by_digest: dict[str, Evidence]) -> str:
+    signed_digests = [
+        digest for digest, evidence in evidence_by_digest.items() if evidence.signatures
+    ]
+    if signed_digests:
+        return (
+            "the platform manifests are signed, but the image index is not; sign the index, or import "
+            f"one manifest by digest, such as {signed_digests[0]}"
+        )
+    return "no cosign signature found for the image"

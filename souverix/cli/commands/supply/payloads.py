@@ -1,4 +1,4 @@
-"""Payloads: the content of artifacts, as one controller has it."""
+"""Commands that upload, download and delete payloads (the content of artifacts) on a controller."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ from souverix.settings.options import option
 from souverix.templates.rendering import check
 from souverix.v1 import payload_pb2
 
-# The largest piece that a controller accepts.
-PIECE_BYTES = 512 * 1024
-# An upload sends about this many seconds of the link and a handshake's time, and then asks what has arrived. Otherwise
-# buffers would take all of it at once, and neither the progress nor a dead link would show.
+# The largest chunk that a controller accepts.
+CHUNK_BYTES = 512 * 1024
+# An upload sends data for about this long, plus the handshake time, and then checks how much has arrived. Without these
+# checks, buffers would absorb the whole file and hide both progress and link failures.
 ROUND_S = 5.0
-# Largest first round. A fast link pays one round trip for it.
+# Limits the size of the first round. On a fast link, this costs one extra round trip.
 MAX_FIRST_ROUND_BYTES = 16 * 1024 * 1024
-# For how many seconds an upload is repeated that makes no progress. After a cut that the controller has not noticed, it
-# refuses the next upload for 30 s.
-RETRY_FOR_S = 45.0
-# A link is slow if its handshake takes longer, in seconds.
+# How long to retry an upload that makes no progress. If the controller has not noticed a dropped connection, it rejects
+# new uploads of the payload for 30 s.
+RETRY_WINDOW_S = 45.0
+# A link is considered slow if its handshake takes at least this long.
 SLOW_HANDSHAKE_S = 0.5
-# A larger download is an error of the controller. No image of a host comes near it.
+# A sanity limit on downloads, far above the size of any host image.
 MAX_PAYLOAD_BYTES = 256 * 1024**3
 
-_RESUMABLE = ("UPLOAD_OFFSET", "UPLOAD_STALLED")
+_RESUMABLE_REASONS = ("UPLOAD_OFFSET", "UPLOAD_STALLED")
 
 COLUMNS = columns_of("digest", "state", "stored_bytes", "size_bytes", "uploaded", "reason")
 
@@ -56,52 +56,59 @@ COLUMNS = columns_of("digest", "state", "stored_bytes", "size_bytes", "uploaded"
 @click.argument("path", metavar="FILE")
 @option(
     "--domain DOMAIN",
-    "The domain that may have the payload: that of its artifact. Default: the controller's.",
+    "Domain that may access the payload, normally its artifact's domain. Default: the controller's domain.",
     default="",
 )
 @options.reason_of_calls
 def upload(session: Session, path: str, domain: str) -> None:
-    """Upload a file to the controller. If it was interrupted, run it again: it continues where it stopped.
+    """Upload a payload to the controller. Run the command again to resume an interrupted upload.
 
     \b
     souverixctl create payload rempart-1.4.7.deb
     """
     reply = payload_pb2.UploadPayloadResponse(payload=upload_file(session, path, domain))
-    present(session, reply, lambda: session.output.line(f"{reply.payload.digest} is uploaded"))
+    present(session, reply, lambda: session.output.line(f"{reply.payload.digest} uploaded"))
 
 
-def digest_of(path: str) -> str:
-    """Returns the digest of a payload: "sha256:" and hexadecimal digits. Raises OSError."""
+def compute_file_digest(path: str) -> str:
+    """Returns a file's digest as "sha256:HEX". Raises OSError."""
     with Path(path).open("rb") as file:
         return f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
 
 
-def release_files(file: IO[bytes], name: str) -> ReleaseFiles:
-    """Returns the checked manifest and templates of a payload; empty if it has none. Raises BadInput and OSError."""
+def read_release_files(file: IO[bytes], name: str) -> ReleaseFiles:
+    """Reads and validates a payload's manifest and templates, if it has any. Raises BadInput or OSError."""
     try:
         release = read_archive(file) or ReleaseFiles()
         check(release.templates)
     except ValueError as error:
-        raise BadInput(f"{name}: {error}", "correct it, and pack the release again") from error
+        raise BadInput(
+            f"{name}: {error}", "fix the error and rebuild the release archive"
+        ) from error
     return release
 
 
-def download_to(session: Session, digest: str, file: IO[bytes]) -> None:
+def download_payload(session: Session, digest: str, file: IO[bytes]) -> None:
     """Downloads a payload, and verifies it. Raises NotIntact and Refused."""
     request = payload_pb2.DownloadPayloadRequest(digest=digest)
-    download_and_verify(session, request, file, MAX_PAYLOAD_BYTES, partial(_download, session))
+    download_and_verify(
+        session, request, file, MAX_PAYLOAD_BYTES, partial(_stream_payload, session)
+    )
 
 
 def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload:
-    """Uploads what the controller lacks of a domain's payload, and shows the progress. Raises OSError and Refused."""
-    digest = digest_of(path)
+    """Uploads a payload for a domain, skipping data that the controller already has. Raises OSError or Refused."""
+    digest = compute_file_digest(path)
     with Path(path).open("rb") as file, session.output.progress() as progress:
-        return _upload(session, digest, domain, file, progress)
+        return _upload_with_retries(session, digest, domain, file, progress)
 
 
-def claim_held(session: Session, digest: str, size_bytes: int, domain: str) -> bool:
-    """Makes a payload that the controller has an upload for a domain. False: it lacks some of it. Raises Refused."""
-    if _held_bytes(session, digest) != size_bytes:
+def try_reuse_payload(session: Session, digest: str, size_bytes: int, domain: str) -> bool:
+    """Registers a payload that the controller already stores as uploaded for `domain`, without sending any data.
+
+    Returns False if the controller does not have all `size_bytes` bytes of `digest`. Raises Refused.
+    """
+    if _fetch_stored_bytes(session, digest) != size_bytes:
         return False
     request = payload_pb2.UploadPayloadRequest(
         digest=digest, size_bytes=size_bytes, offset=size_bytes, domain=domain
@@ -109,14 +116,14 @@ def claim_held(session: Session, digest: str, size_bytes: int, domain: str) -> b
     try:
         session.connection.call(lambda: iter([request]))
     except Refused as refused:
-        if refused.reason not in _RESUMABLE:
+        if refused.reason not in _RESUMABLE_REASONS:
             raise
         return False
     return True
 
 
-def _held_bytes(session: Session, digest: str) -> int:
-    """Returns how much of a payload the controller has. Raises `Refused`."""
+def _fetch_stored_bytes(session: Session, digest: str) -> int:
+    """Returns how many bytes of a payload the controller has stored. Raises `Refused`."""
     try:
         return session.connection.call(
             payload_pb2.GetPayloadRequest(digest=digest)
@@ -124,23 +131,24 @@ def _held_bytes(session: Session, digest: str) -> int:
     except Refused as refused:
         if refused.code is not StatusCode.PERMISSION_DENIED:
             raise
-        return 0  # The refusal of the upload names the role that it needs; this one names a lesser role.
+        # Let the upload itself fail, because its error reports the role that uploading requires.
+        return 0
 
 
-def _upload(
+def _upload_with_retries(
     session: Session, digest: str, domain: str, file: BinaryIO, progress: Progress
 ) -> payload_pb2.Payload:
-    """Sends what the controller lacks of a file. Raises Refused."""
+    """Uploads the remaining part of a file, resuming after interruptions. Raises Refused."""
     size_bytes = Path(file.name).stat().st_size
     task = progress.add_task(digest[:19], total=size_bytes)
     upload = _PacedUpload(session, digest, file)
-    stalls, held_before, moved_s = 0, -1, time.monotonic()
+    stalls, last_stored_bytes, last_progress_s = 0, -1, time.monotonic()
     while True:
-        stored_bytes = _held_bytes(session, digest)
-        if stored_bytes != held_before:
-            stalls, held_before, moved_s = 0, stored_bytes, time.monotonic()
+        stored_bytes = _fetch_stored_bytes(session, digest)
+        if stored_bytes != last_stored_bytes:
+            stalls, last_stored_bytes, last_progress_s = 0, stored_bytes, time.monotonic()
 
-        def pieces(offset: int = stored_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
+        def iter_requests(offset: int = stored_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
             yield payload_pb2.UploadPayloadRequest(
                 digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
             )
@@ -149,21 +157,25 @@ def _upload(
                 progress.update(task, completed=position)
 
         try:
-            reply = session.connection.call(pieces)
+            reply = session.connection.call(iter_requests)
         except Refused as refused:
             stalls += 1
-            is_retryable = refused.is_retryable_elsewhere or refused.reason in _RESUMABLE
-            is_waiting = stored_bytes > 0 and time.monotonic() < moved_s + RETRY_FOR_S
-            if not is_retryable or (stalls > MAX_STALLED_ATTEMPTS and not is_waiting):
+            is_retryable = refused.is_retryable_elsewhere or refused.reason in _RESUMABLE_REASONS
+            is_in_retry_window = (
+                stored_bytes > 0 and time.monotonic() < last_progress_s + RETRY_WINDOW_S
+            )
+            if not is_retryable or (stalls > MAX_STALLED_ATTEMPTS and not is_in_retry_window):
                 raise
         else:
             for replica, reason in sorted(reply.pending_replicas.items()):
-                session.output.warn(f"replica {replica} may not have it yet: {reason}")
+                session.output.warn(
+                    f"replica {replica} may not have received the payload yet: {reason}"
+                )
             return reply.payload
 
 
 class _PacedUpload:
-    """Reads a file as fast as it arrives at the controller. What it learns of the link outlasts a cut."""
+    """Reads a file at the rate at which the controller receives it. The rate estimate is kept across retries."""
 
     def __init__(self, session: Session, digest: str, file: BinaryIO) -> None:
         self._session = session
@@ -172,54 +184,54 @@ class _PacedUpload:
         self._round_bytes = 0
 
     def pieces(self, offset: int) -> Iterator[tuple[int, bytes]]:
-        """Yields the pieces from an offset on, each with its end. Stops if the link fails."""
+        """Yields (end offset, data) for each chunk, starting at `offset`. Stops early if the link fails."""
         handshake_s = self._session.connection.handshake_s
-        size_bytes = chunk_bytes(handshake_s, PIECE_BYTES)
-        # The first round is always small, because the controller may refuse the offset.
+        size_bytes = chunk_bytes(handshake_s, CHUNK_BYTES)
+        # Keep the first round small, because the controller may reject the offset.
         round_bytes = 2 * chunk_bytes(handshake_s, MAX_FIRST_ROUND_BYTES)
-        began, began_s, is_first = offset, time.monotonic(), True
+        round_offset, round_start_s, is_first_round = offset, time.monotonic(), True
         while data := os.pread(self._file.fileno(), size_bytes, offset):
-            if offset - began >= round_bytes:
+            if offset - round_offset >= round_bytes:
                 try:
-                    # The question waits behind the pieces.
-                    _held_bytes(self._session, self._digest)
+                    # This request queues behind the chunks, so it returns once they have been transmitted.
+                    _fetch_stored_bytes(self._session, self._digest)
                 except Refused:
                     return
-                if not (is_first and self._round_bytes):
-                    rate = (offset - began) / max(time.monotonic() - began_s, 0.001)
-                    fitting = int(rate * (ROUND_S + handshake_s))
-                    self._round_bytes = min(max(fitting, round_bytes // 2), 4 * round_bytes)
-                round_bytes, is_first = self._round_bytes, False
-                began, began_s = offset, time.monotonic()
+                if not (is_first_round and self._round_bytes):
+                    rate = (offset - round_offset) / max(time.monotonic() - round_start_s, 0.001)
+                    target_bytes = int(rate * (ROUND_S + handshake_s))
+                    self._round_bytes = min(max(target_bytes, round_bytes // 2), 4 * round_bytes)
+                round_bytes, is_first_round = self._round_bytes, False
+                round_offset, round_start_s = offset, time.monotonic()
             offset += len(data)
             yield offset, data
 
 
-def _download(session: Session, request: payload_pb2.DownloadPayloadRequest) -> Iterator[Any]:
-    """Yields the pieces of a payload. Raises `Refused`.
+def _stream_payload(session: Session, request: payload_pb2.DownloadPayloadRequest) -> Iterator[Any]:
+    """Yields the chunks of a payload. Raises `Refused`.
 
-    Once a slow link was cut, the download is paced. Otherwise the controller fills whole records of TLS, and each cut
-    loses one: four seconds at 32 kbit/s.
+    After a slow link has dropped, the download is paced. Otherwise the controller sends full-size TLS records, and
+    every disconnect wastes a partial record, which is up to four seconds at 32 kbit/s.
     """
     client = session.connection
     if client.handshake_s < SLOW_HANDSHAKE_S:
         yield from client.stream(request)
         return
     window = ReceiveWindow(request.offset, client.handshake_s / 2, 0, time.monotonic())
-    # Each attempt has a thread of gRPC that reads its own queue.
+    # One queue per attempt, because gRPC consumes each attempt's requests in a separate thread.
     queues: list[SimpleQueue[Any]] = []
 
-    def grants() -> Iterator[payload_pb2.DownloadPayloadPacedRequest]:
+    def iter_grants() -> Iterator[payload_pb2.DownloadPayloadPacedRequest]:
         first = window.grant()
         first.digest, first.offset = request.digest, request.offset
         queues.append(SimpleQueue())
         return chain([first], iter(queues[-1].get, None))
 
     try:
-        for piece in client.stream(grants):
-            if window.arrived(piece.offset + len(piece.data), piece.size_bytes, time.monotonic()):
+        for chunk in client.stream(iter_grants):
+            if window.arrived(chunk.offset + len(chunk.data), chunk.size_bytes, time.monotonic()):
                 queues[-1].put(window.grant())
-            yield piece
+            yield chunk
     finally:
         for queue in queues:
             queue.put(None)
@@ -227,14 +239,14 @@ def _download(session: Session, request: payload_pb2.DownloadPayloadRequest) -> 
 
 @verbs.get.command("payload")
 @click.argument("digest")
-@option("--out FILE", "Download it to this file; - is stdout.", "path")
+@option("--out FILE", "Download the payload to this file. Use - for stdout.", "path")
 @options.replace_option
 @listing.options()
 def get_payload(session: Session, digest: str, path: str | None, replace: bool) -> None:
-    """Show how much of a payload the controller has, or download it.
+    """Show a payload's status on the controller, or download it.
 
-    A payload is the content of an artifact. For a download, a controller that lacks it fetches it from the controllers
-    above. The file is written only after the whole payload matches its digest.
+    A payload is the content of an artifact. If you download a payload that the controller does not have, the controller
+    fetches it from upstream. The output file is written only after the digest has been verified.
 
     \b
     souverixctl get payload sha256:9f86d0…
@@ -247,7 +259,7 @@ def get_payload(session: Session, digest: str, path: str | None, replace: bool) 
             path,
             replace,
             MAX_PAYLOAD_BYTES,
-            partial(_download, session),
+            partial(_stream_payload, session),
         )
         return
     reply = session.connection.call(payload_pb2.GetPayloadRequest(digest=digest))
@@ -256,13 +268,13 @@ def get_payload(session: Session, digest: str, path: str | None, replace: bool) 
 
 @verbs.delete.command("payload")
 @click.argument("digest")
-@option("--force", "Delete it although an artifact declares it, or a node runs it.")
+@option("--force", "Delete the payload even if an artifact references it or a node is running it.")
 @options.reason_of_calls
 def delete(session: Session, digest: str, force: bool) -> None:
-    """Delete a payload at the controller. Controllers and nodes that have fetched it keep it.
+    """Delete a payload from this controller. Copies on other controllers and nodes are not affected.
 
     \b
     souverixctl delete payload sha256:9f86d0…
     """
     session.connection.call(payload_pb2.DeletePayloadRequest(digest=digest, force=force))
-    session.output.line(f"{digest} is deleted")
+    session.output.line(f"{digest} deleted")

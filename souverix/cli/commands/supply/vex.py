@@ -1,4 +1,4 @@
-"""What suppresses a vulnerability: signed VEX documents, and the exemptions of operators."""
+"""Commands for the two ways to suppress a vulnerability: signed VEX documents and operator exemptions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
-from souverix.cli.commands.supply.artifacts import certificates_in, read_file, signature_in
+from souverix.cli.commands.supply.artifacts import extract_signature, read_certificates, read_file
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import send
@@ -21,36 +21,34 @@ from souverix.settings.options import option
 from souverix.v1 import vex_pb2
 
 
-def _problems(document: vex_pb2.VexDocument) -> str:
+def _format_problems(document: vex_pb2.VexDocument) -> str:
     if document.problem:
-        return f"it changes nothing: {document.problem}"
+        return f"the document has no effect: {document.problem}"
     counts = {
         "whose product has no package URL, digest or known CPE": document.unidentified_count,
         "dated in the future": document.postdated_count,
     }
     return "; ".join(
-        f"not counted: {counted(count, 'statement')} {why}"
-        for why, count in counts.items()
-        if count
+        f"ignored {counted(count, 'statement')} {cause}" for cause, count in counts.items() if count
     )
 
 
-def _scope(exemption: vex_pb2.Exemption) -> str:
+def _format_scope(exemption: vex_pb2.Exemption) -> str:
     spec = exemption.spec
     product = "hosts" if spec.hosts_only else spec.component
     return " in ".join(filter(None, (spec.purl, product))) or "all software"
 
 
-def _unknown_id(exemption: vex_pb2.Exemption) -> str:
+def _format_unknown_id_warning(exemption: vex_pb2.Exemption) -> str:
     if not exemption.not_in_feeds:
         return ""
     return (
-        f"no feed of this controller has {exemption.spec.vulnerability}, so nothing is suppressed here yet; "
-        "compare the id with `souverixctl get vulnerabilities`"
+        f"{exemption.spec.vulnerability} is not in any feed on this controller, so the exemption has "
+        "no effect yet; check the ID with `souverixctl get vulnerabilities`"
     )
 
 
-DOCUMENTS = Resource(
+VEX_DOCUMENTS = Resource(
     message=vex_pb2.VexDocument,
     noun="VEX document",
     plural="VEX documents",
@@ -63,25 +61,25 @@ DOCUMENTS = Resource(
         "STATEMENTS": "statement_count",
         "SIGNED BY": "signers",
         Minor("AGE"): "update_time",
-        "PROBLEM": _problems,
+        "PROBLEM": _format_problems,
     },
-    warning=lambda document, given: _problems(document),
+    warning=lambda document, given: _format_problems(document),
 )
-DOCUMENTS.add_get("The table says which of them count.")
-DOCUMENTS.add_describe()
-DOCUMENTS.add_delete("Earlier statements of other documents then count again.")
+VEX_DOCUMENTS.add_get("PROBLEM explains why a document or some of its statements are ignored.")
+VEX_DOCUMENTS.add_describe()
+VEX_DOCUMENTS.add_delete("Earlier statements in other documents take effect again.")
 
 
 @verbs.create.command("vex-document")
-@DOCUMENTS.argument
+@VEX_DOCUMENTS.argument
 @click.argument("content", metavar="FILE", type=read_file)
 @option(
     "--signature FILE",
-    "The signature of the document: raw or base64, as `openssl dgst -sha256 -sign` writes it, or in the bundle of"
-    " `cosign sign-blob`. An attestation needs none.",
+    "The document's signature: `openssl dgst -sha256 -sign` output (raw or base64) or a `cosign "
+    "sign-blob` bundle. Not needed if FILE is an attestation.",
     type=read_file,
 )
-@option("--certificates FILE", "The signer's certificates in PEM.", type=certificates_in)
+@option("--certificates FILE", "The signer's certificates, in PEM format.", type=read_certificates)
 @options.write_options
 def create_vex_document(
     session: Session,
@@ -91,11 +89,11 @@ def create_vex_document(
     certificates: Sequence[bytes] | None,
     **given: Any,
 ) -> None:
-    """Declare a signed document that says which vulnerabilities affect a product.
+    """Add a signed VEX document, which states whether vulnerabilities affect a product.
 
-    FILE is OpenVEX, CycloneDX or CSAF in JSON, or an attestation that contains one. It counts in the domain and below,
-    while the domain's supply policy trusts its signer with SIGNER_USE_VEX. Of all statements about a vulnerability in a
-    product, the latest counts.
+    FILE is an OpenVEX, CycloneDX or CSAF JSON document, or an attestation that contains one. It applies to the domain
+    and its subdomains as long as the domain's supply policy trusts its signer for SIGNER_USE_VEX. If several statements
+    cover the same vulnerability and product, the latest takes precedence.
 
     \b
     souverixctl create vex-document global/gateway-2026-03 vex.json --signature vex.sig
@@ -103,11 +101,11 @@ def create_vex_document(
     _, domain, _, id = name.split("/")
     spec = vex_pb2.VexDocumentSpec(
         content=gzip.compress(content, mtime=0),
-        signature=signature_in(signature or b""),
+        signature=extract_signature(signature or b""),
         certificates=certificates,
     )
     request = vex_pb2.CreateVexDocumentRequest(domain=domain, document_id=id, spec=spec)
-    DOCUMENTS.present_write(session, send(session, request, given), name, "created", given)
+    VEX_DOCUMENTS.present_write(session, send(session, request, given), name, "created", given)
 
 
 EXEMPTIONS = Resource(
@@ -119,29 +117,33 @@ EXEMPTIONS = Resource(
     columns={
         "EXEMPTION": scoped_id,
         "VULNERABILITY": "spec.vulnerability",
-        "FOR": _scope,
-        "STATE": lambda exemption: "ended" if exemption.expired else "in force",
-        "UNTIL": "spec.expire_time",
+        "SCOPE": _format_scope,
+        "STATE": lambda exemption: "ended" if exemption.expired else "active",
+        "EXPIRES": "spec.expire_time",
         Minor("BY"): "update_principal",
         "REASON": "spec.reason",
     },
     spec_options=(
         option("--vulnerability ID", "The vulnerability to suppress, such as CVE-2021-44228."),
-        option("--reason TEXT", "Why it needs no action."),
+        option("--reason TEXT", "Why the vulnerability requires no action."),
         option(
             "--duration DURATION",
-            "How long from now, such as 30d. At most 366d.",
+            "Time until the exemption expires, such as 30d. Maximum: 366d.",
             "expire_time",
             type=time_in,
         ),
-        option("--component NAME", "Only in the releases of this component."),
-        option("--hosts-only", "Only in the packages of hosts.", default=None),
-        option("--purl PURL", "Only in this package, such as pkg:deb/debian/libssl3."),
+        option("--component NAME", "Limit the exemption to this component's releases."),
+        option("--hosts-only", "Limit the exemption to host packages.", default=None),
+        option(
+            "--purl PURL", "Limit the exemption to this package, such as pkg:deb/debian/libssl3."
+        ),
     ),
-    warning=lambda exemption, given: _unknown_id(exemption),
+    warning=lambda exemption, given: _format_unknown_id_warning(exemption),
 )
-EXEMPTIONS.add_get("Each suppresses a vulnerability in its domain and below, until it ends.")
+EXEMPTIONS.add_get(
+    "An exemption suppresses a vulnerability in a domain and its subdomains until it expires."
+)
 EXEMPTIONS.add_describe()
 EXEMPTIONS.add_create("--vulnerability CVE-2021-44228 --reason 'lookups are off' --duration 30d")
 EXEMPTIONS.add_set("--duration 14d --reason 'the fix is in test'")
-EXEMPTIONS.add_delete("The vulnerability counts again.")
+EXEMPTIONS.add_delete("The vulnerability is reported again.")

@@ -1,4 +1,4 @@
-"""The vulnerabilities of nodes and releases. Every answer says how old its feeds are, and what is unknown."""
+"""Lists the vulnerabilities in nodes and releases, always together with feed ages and coverage gaps."""
 
 from __future__ import annotations
 
@@ -25,51 +25,55 @@ from souverix.settings.options import option
 from souverix.v1 import advisory_feed_pb2, supply_chain_pb2, vulnerability_pb2
 
 suppressed_option = option(
-    "--suppressed", "Include what a VEX document or an exemption suppresses.", "include_suppressed"
+    "--suppressed",
+    "Include findings suppressed by a VEX document or an exemption.",
+    "include_suppressed",
 )
 
 
-def _nodes(vulnerability: vulnerability_pb2.Vulnerability) -> str:
+def _format_node_counts(vulnerability: vulnerability_pb2.Vulnerability) -> str:
     counts = {
         "": vulnerability.affected_nodes,
         " undecided": vulnerability.unknown_nodes,
         " suppressed": vulnerability.suppressed_nodes,
     }
-    return ", ".join(f"{count}{words}" for words, count in counts.items() if count)
+    return ", ".join(f"{count}{suffix}" for suffix, count in counts.items() if count)
 
 
-def _why(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
+def _format_reason(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
     end = due(finding.suppression, "expire_time")
-    return why_of(finding) + (end and f", ends {end}")
+    return why_of(finding) + (end and f", expires {end}")
 
 
-VULNERABILITIES: Columns = {
+VULNERABILITY_COLUMNS: Columns = {
     **columns_of("id", "severity", "exposure"),
-    "NODES": _nodes,
-    "IN": places_of,
+    "NODES": _format_node_counts,
+    "FOUND IN": places_of,
     "PACKAGES": packages_of,
     "FIXED IN": fixes_of,
-    "WHY": lambda each: "; ".join(dict.fromkeys(filter(None, map(_why, each.findings)))),
+    "REASON": lambda vulnerability: "; ".join(
+        dict.fromkeys(filter(None, map(_format_reason, vulnerability.findings)))
+    ),
     Wide("SCORE"): "score",
     Minor("SUMMARY"): "summary",
 }
-FINDINGS: Columns = {
+FINDING_COLUMNS: Columns = {
     "PACKAGE": lambda finding: package_in(finding.purl),
-    "IN": place_of,
+    "FOUND IN": place_of,
     **columns_of("exposure", "nodes"),
     "FIXED IN": fix_of,
-    "WHY": _why,
+    "REASON": _format_reason,
     "ARTIFACT": lambda finding: options.short_name(finding.artifact),
 }
 
 
-@verbs.get.command("vulnerabilities", short_help="List the vulnerabilities of nodes or a release.")
-@option("--node NODE", "Only this node: its host and its components.")
-@option("--artifact DOMAIN/ID", "Those of this release, also if no node runs it.")
+@verbs.get.command("vulnerabilities", short_help="List the vulnerabilities in nodes or a release.")
+@option("--node NODE", "Check only this node's host and components.")
+@option("--artifact DOMAIN/ID", "Check this release, even if no node runs it.")
 @options.scope_options
 @option(
     "--severity",
-    "Only those of this severity.",
+    "Filter by severity.",
     type=options.EnumChoice(supply_chain_pb2.VulnerabilitySeverity),
 )
 @suppressed_option
@@ -78,10 +82,11 @@ FINDINGS: Columns = {
 def get_vulnerabilities(
     session: Session, node: str | None, artifact: str | None, **given: Any
 ) -> None:
-    """List the vulnerabilities that the controller's feeds name in the SBOMs of nodes or of a release, the worst first.
+    """List the vulnerabilities in nodes or a release, most severe first.
 
-    An empty list does not mean safe: the lines below it say what could not be checked, and how old the feeds are. The
-    exit code is 0 whether vulnerabilities are found or not. `get affected-nodes ID` shows one with its nodes.
+    SBOMs are matched against the controller's advisory feeds. An empty list does not guarantee that there are no
+    vulnerabilities, so check the coverage gaps and feed ages printed after the table. The exit code is 0 whether or not
+    vulnerabilities are found. Use `get affected-nodes ID` to list the nodes that a vulnerability affects.
 
     \b
     souverixctl get vulnerabilities --domain region-a --severity critical
@@ -91,7 +96,8 @@ def get_vulnerabilities(
     selects_nodes = any(map(given.get, ("domain", "node_filter")))
     if (node is not None) + (artifact is not None) + selects_nodes > 1:
         raise BadInput(
-            "--node, --artifact and a domain or filter cannot be combined", "give one of them"
+            "--node and --artifact cannot be combined with each other, or with a domain or node filter",
+            "DROPHINT",
         )
     request: Any = vulnerability_pb2.ListVulnerabilitiesRequest()
     if node is not None:
@@ -99,34 +105,44 @@ def get_vulnerabilities(
     elif artifact is not None:
         name = options.full_name("domains/*/artifacts/*", artifact)
         request = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name=name)
-    reply = listing.send_list(session, request, given, VULNERABILITIES, "none is known")
+    reply = listing.send_list(
+        session, request, given, VULNERABILITY_COLUMNS, "no known vulnerabilities"
+    )
     if session.output.is_table:
         counts = [f"{count} {COUNTS[field.name]}" for field, count in reply.counts.ListFields()]
         if counts:
             session.output.line(f"vulnerabilities: {', '.join(counts)}")
         if artifact is None and not reply.coverage.nodes:
-            session.output.line("no node was checked")
+            session.output.line("no nodes were checked")
         for gap in reply.coverage.gaps:
             nodes = f" for {gap.nodes} of {counted(reply.coverage.nodes, 'node')}"
             session.output.line(f"unknown{nodes if gap.nodes else ''}: {gap.reason}")
         if reply.counts.suppressed and not given["include_suppressed"]:
-            session.output.note("--suppressed lists what is suppressed, with the reasons")
+            session.output.note(
+                "use --suppressed to list the suppressed vulnerabilities and the reasons"
+            )
         _print_feeds(session, reply.coverage)
     note_freshness(session, reply)
 
 
 def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNodesResponse) -> None:
-    """Prints what an id names, in which packages that is, and the age of the feeds."""
-    for each in reply.vulnerabilities:
-        severity = enum_field_name(each, "severity") + (f" {each.score:.1f}" if each.score else "")
+    """Prints the vulnerabilities that match the requested ID, their affected packages, and the feed ages."""
+    for vulnerability in reply.vulnerabilities:
+        severity = enum_field_name(vulnerability, "severity") + (
+            f" {vulnerability.score:.1f}" if vulnerability.score else ""
+        )
         session.output.line()
-        session.output.line(f"{each.id}, severity {severity}: {each.summary or 'no summary'}")
-        if each.findings:
-            show_table(session, FINDINGS, each.findings)
-        if (more := each.finding_count - len(each.findings)) > 0:
-            session.output.note(f"and {more} more; --domain and --filter narrow the answer")
+        session.output.line(
+            f"{vulnerability.id}, severity {severity}: {vulnerability.summary or 'no summary'}"
+        )
+        if vulnerability.findings:
+            show_table(session, FINDING_COLUMNS, vulnerability.findings)
+        if (more := vulnerability.finding_count - len(vulnerability.findings)) > 0:
+            session.output.note(f"and {more} more; use --domain or --filter to narrow the results")
     if not reply.vulnerabilities:
-        session.output.line("no feed of this controller has this id, so nothing is known about it")
+        session.output.line(
+            "this vulnerability ID is not in any feed on this controller, so exposure is unknown"
+        )
     elif reply.counts.unknown_no_feed:
         for gap in reply.coverage.gaps:
             if gap.ecosystem:
@@ -135,16 +151,18 @@ def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNode
 
 
 def _print_feeds(session: Session, coverage: vulnerability_pb2.AdvisoryCoverage) -> None:
-    session.output.line(f"feeds: {', '.join(map(_feed, coverage.feeds)) or 'none'}")
+    session.output.line(f"feeds: {', '.join(map(_format_feed, coverage.feeds)) or 'none'}")
     if not coverage.feeds:
-        session.output.note("`souverixctl create advisories FILE` imports an OSV archive")
+        session.output.note("import an OSV archive with `souverixctl create advisories FILE`")
     if coverage.matching:
-        session.output.note("newer advisories or SBOMs are being matched; ask again in a moment")
+        session.output.note(
+            "newer advisories or SBOMs are still being processed; retry shortly for up-to-date results"
+        )
     if coverage.HasField("oldest_sbom_time"):
         session.output.note(f"the oldest SBOM is {age(coverage, 'oldest_sbom_time')} old")
 
 
-def _feed(feed: advisory_feed_pb2.Feed) -> str:
+def _format_feed(feed: advisory_feed_pb2.Feed) -> str:
     if not feed.HasField("content_time"):
-        return f"{feed.ecosystem} (single records only)"
-    return f"{feed.ecosystem} ({age(feed, 'content_time')} old{': too old' if feed.stale else ''})"
+        return f"{feed.ecosystem} (individual records only)"
+    return f"{feed.ecosystem} ({age(feed, 'content_time')} old{', stale' if feed.stale else ''})"

@@ -15,7 +15,7 @@ import click
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.supply.artifacts import POLICIES
-from souverix.cli.commands.supply.payloads import digest_of
+from souverix.cli.commands.supply.payloads import compute_file_digest
 from souverix.cli.commands.trust.authority_files import passphrase_in
 from souverix.cli.commands.trust.key_files import private_key
 from souverix.cli.requests import repeat_if_changed
@@ -126,7 +126,7 @@ def _release_digest(payload: str | None, platforms: Sequence[str], digest: str |
             "the content is missing, or given twice", "give --payload, --platform or --digest"
         )
     if payload:
-        return digest_of(payload)
+        return compute_file_digest(payload)
     if digest:
         if not is_digest(digest):
             raise BadInput(f"{digest!r} is no digest", "write sha256: and 64 hexadecimal digits")
@@ -134,7 +134,7 @@ def _release_digest(payload: str | None, platforms: Sequence[str], digest: str |
     files = [each.partition("=")[::2] for each in platforms]
     if not all(platform and file for platform, file in files):
         raise BadInput("--platform is not ARCH[/MODEL]=FILE", "write it like arm64=gw-arm64.tar")
-    listed = platform_list((platform, digest_of(file)) for platform, file in files)
+    listed = platform_list((platform, compute_file_digest(file)) for platform, file in files)
     return sha256_digest(listed.encode())
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from controller.features.policies import effects
 from federation.events.aspects import ACTUAL_STATE
-from souverix.cli.commands.fleet.policy_plan import plan_lines
+from souverix.cli.commands.fleet.policy_plan import format_plan
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import APP, app, running_app
@@ -189,7 +189,7 @@ async def test_a_partial_plan_finds_a_rare_downgrade_and_counts_all_nodes(
     reply = await preview(controller)
     assert reply.warnings == [f"at least node ahead: {DOWNGRADE}"]
     assert (waves_in(reply), reply.examined_node_count) == ([(7, 0)], 3)
-    assert next(plan_lines(reply)).startswith("plan: updates at most 7 nodes")
+    assert next(format_plan(reply)).startswith("plan: updates at most 7 nodes")
 
 
 async def test_a_component_is_an_obstacle_only_if_no_node_has_it(controller: Controller) -> None:
