@@ -16,9 +16,9 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.children import check_can_delegate
-from controller.features.enrollment.manufacturers import is_orphaned, predates_revocation, role_for
 from controller.features.enrollment.replacement import why_not_replaceable
 from controller.features.enrollment.replicas import shared_etcd_of
+from controller.features.enrollment.token_validity import is_orphaned, predates_revocation, role_for
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.fleet.enrollment.errors import CaUnavailable, QueueFull

@@ -24,11 +24,11 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
 from controller.features.enrollment.children import ChildAdmission
-from controller.features.enrollment.manufacturers import check_not_lapsed
 from controller.features.enrollment.pinned_key import check_pinned_key
 from controller.features.enrollment.postponing import check_can_create_nodes
 from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.replicas import ReplicaAdmission
+from controller.features.enrollment.token_validity import check_not_lapsed
 from controller.features.enrollment.tpms import TpmEnrollments
 from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import Wipes

@@ -16,9 +16,9 @@ from controller.auth.bound_keys import KeyNotBound
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
-from controller.features.enrollment.manufacturers import check_not_lapsed
 from controller.features.enrollment.postponing import check_authority_known, check_can_create_nodes
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
+from controller.features.enrollment.token_validity import check_not_lapsed
 from controller.features.enrollment.tpm_proofs import Claim
 from controller.fleet.attestation.bindings import binding_if_active, read_binding_record
 from controller.fleet.audit.entries import write_audit

@@ -65,7 +65,7 @@ async def test_a_used_token_is_repeated_until_it_is_revoked(replicas: Replicas) 
                 await drained(replies)
 
 
-async def test_a_used_token_gives_no_keys_once_its_manufacturer_has_lost_the_role(
+async def test_a_used_token_gives_no_keys_once_its_creator_has_lost_the_role(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = request_with(await token_for(replicas, "r2"), "127.0.0.2")

@@ -236,7 +236,7 @@ async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
         assert code == grpc.StatusCode.PERMISSION_DENIED, name
 
 
-async def test_a_token_ends_with_the_role_of_its_manufacturer(parent: Enrolling) -> None:
+async def test_a_token_ends_with_the_role_of_its_creator(parent: Enrolling) -> None:
     spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": ["user:gail"]}
     binding = access_pb2.CreateRoleBindingRequest(domain=DOMAIN, binding_id="gail", spec=spec)
     await parent.stub.CreateRoleBinding(binding)

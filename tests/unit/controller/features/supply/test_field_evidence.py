@@ -197,11 +197,11 @@ def test_schemes_of_cosign_count_for_the_keys_they_are_made_with() -> None:
     plain, curve = ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP384R1())
     payload = provenance()
     message = signed_message(payload)
-    manufacturers: list[tuple[Any, Callable[[bytes], bytes]]] = [
+    signing_cases: list[tuple[Any, Callable[[bytes], bytes]]] = [
         (plain, lambda data: prehashed(plain, data)),
         (curve, lambda data: curve.sign(data, ec.ECDSA(hashes.SHA256()))),
     ]
-    for key, sign in manufacturers:
+    for key, sign in signing_cases:
         entry = artifact_pb2.TrustedSigner(
             name="b", public_key_pem=pem_of(key.public_key()), uses=[PROVENANCE]
         )

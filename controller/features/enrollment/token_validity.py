@@ -28,12 +28,12 @@ def role_for(spec: enrollment_pb2.JoinTokenSpec) -> Role:
 
 
 def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> bool:
-    """Tells whether a token still gives anything, and its manufacturer has lost the role."""
-    manufacturer = Caller(record.create_principal, "", groups=tuple(record.create_groups))
+    """Returns whether a token is still usable although its creator has lost the required role."""
+    creator = Caller(record.create_principal, "", groups=tuple(record.create_groups))
     return (
         record.needs_role
         and tokens.is_revocable(record, wall_clock_ms())
-        and not authorizer.allows(role_for(record.spec), manufacturer, domain)
+        and not authorizer.allows(role_for(record.spec), creator, domain)
     )
 
 
