@@ -31,7 +31,7 @@ from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.install.log_options import LogOptions, log_options
 from controller.pki.domain_keys import new_seed, seed_entry_name
-from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
+from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import WITNESS_FILE
 from controller.replica.data_format import check_data_format
@@ -295,7 +295,7 @@ class Installation:
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
             store = KeyStore(self.data_dir)
             seed_entry = seed_entry_name(controller_id_for_domain(self.domain))
-            store.begin(signer, {AUTHORITY: authority_pem(authority), seed_entry: new_seed()})
+            store.begin(signer, {CA_ENTRY: ca_to_pem(authority), seed_entry: new_seed()})
             self.write_certificate(store, authority, controller_id_for_domain(self.domain))
             store.write_roots(roots)
 

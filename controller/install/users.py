@@ -11,7 +11,7 @@ from controller.config.service import find_service
 from controller.features.enrollment.issued_users import leave_for_audit
 from controller.install.host import report_errors
 from controller.pki.credentials import read_credentials
-from controller.pki.issuing import configured_authority
+from controller.pki.issuing import configured_ca
 from controller.pki.key_store import KeyStore
 from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
@@ -49,7 +49,7 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         check_data_format(settings.controller.data_dir)
         credentials = read_credentials(settings)
         ca = KeyStore(settings.controller.data_dir).authority(now)
-        if ca is None and settings.ca and (files := configured_authority(settings.ca)):
+        if ca is None and settings.ca and (files := configured_ca(settings.ca)):
             ca = files.current(now)
         if ca is None or credentials is None:
             raise click.ClickException(

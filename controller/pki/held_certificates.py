@@ -1,6 +1,6 @@
-"""Lists the certificates that a replica depends on, and those of the machines connected to it.
+"""Lists a replica's own certificates and those of its connected machines, for expiry monitoring.
 
-The attention queue decides whether one expires too soon.
+The attention queue decides which of them are close to expiry.
 """
 
 from __future__ import annotations
@@ -15,30 +15,31 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
 from controller.config.sections import ControllerConfig
 from controller.fleet.attention.signals import CertificateSignal
-from controller.pki.own_renewal import OwnRenewal
+from controller.pki.own_renewal import ControllerCertificateRenewer
 from souverix.trust.authority import issue_time
 from souverix.trust.certificates import identity_of
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 
-#: Machines with long-lived connections, and the collection name for each in an attention item's subject.
-MACHINES = {Kind.CONTROLLER: "controllers", Kind.NODE: "nodes", Kind.RELAY: "relays"}
+#: Maps each kind of machine with a long-lived connection to its collection name in attention item subjects.
+MACHINE_COLLECTIONS = {Kind.CONTROLLER: "controllers", Kind.NODE: "nodes", Kind.RELAY: "relays"}
 
-#: Only the certificates that expire first are listed: ten thousand would take too long.
-MAX_LINKED = 200
+#: Only this many client certificates are listed, soonest expiry first. Listing 10,000 would be too slow.
+MAX_CLIENT_CERTIFICATES = 200
 
 
-class HeldCertificates:
-    """The certificates of one replica; none without TLS. `renewal` is None if its own is renewed by hand.
+class CertificateInventory:
+    """The certificates that a replica monitors. There are none without TLS.
 
-    `children` returns the domain of each child's controller.
+    `renewal` is None if the replica's certificate is renewed manually. `children` returns a mapping from child
+    controller ID to domain.
     """
 
     def __init__(
         self,
         config: ControllerConfig,
         authenticator: CertificateAuthenticator | None,
-        renewal: OwnRenewal | None,
+        renewal: ControllerCertificateRenewer | None,
         children: Callable[[], Mapping[str, str]],
     ) -> None:
         self._children = children
@@ -47,13 +48,13 @@ class HeldCertificates:
         self._renewal = renewal
 
     def current(self) -> list[CertificateSignal]:
-        """Returns the current certificates. During a replacement, it returns only the one that expires later."""
+        """Returns the certificates in use. If one is being replaced, only the longer-lived of the two is included."""
         if self._authenticator is None:
             return []
         return [
             *self._own(self._authenticator.credentials),
             *self._authorities_below(self._authenticator),
-            *_linked(self._authenticator),
+            *_client_certificates(self._authenticator),
         ]
 
     def _own(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
@@ -69,37 +70,41 @@ class HeldCertificates:
             "" if self._renewal is None else self._renewal.blocker(),
         )
         for certificate in credentials.current.authorities:
-            yield _authority(certificate, inspect)
+            yield _describe_ca(certificate, inspect)
 
     def _authorities_below(
         self, authenticator: CertificateAuthenticator
     ) -> Iterator[CertificateSignal]:
         for domain in self._children().values():
             if published := authenticator.published_authorities(domain):
-                yield _authority(
-                    max(published, key=lambda each: each.not_valid_after_utc),
+                yield _describe_ca(
+                    max(published, key=lambda ca: ca.not_valid_after_utc),
                     f"souverixctl get rotation {domain}",
                 )
 
 
-def _linked(authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
+def _client_certificates(authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
     newest: dict[tuple[Kind, str], ClientIdentity] = {}
     for client in authenticator.active_clients():
         identity = client.identity
         known = newest.get((identity.kind, identity.name))
-        if identity.kind in MACHINES and (known is None or known.not_after < client.not_after):
+        if identity.kind in MACHINE_COLLECTIONS and (
+            known is None or known.not_after < client.not_after
+        ):
             newest[identity.kind, identity.name] = client
-    for client in heapq.nsmallest(MAX_LINKED, newest.values(), key=lambda each: each.not_after):
+    for client in heapq.nsmallest(
+        MAX_CLIENT_CERTIFICATES, newest.values(), key=lambda identity: identity.not_after
+    ):
         yield CertificateSignal(
             client.domain,
-            f"{MACHINES[client.identity.kind]}/{client.identity.name}",
+            f"{MACHINE_COLLECTIONS[client.identity.kind]}/{client.identity.name}",
             client.issue_time,
             client.not_after,
             _next_step(client),
         )
 
 
-def _authority(certificate: x509.Certificate, next_step: str) -> CertificateSignal:
+def _describe_ca(certificate: x509.Certificate, next_step: str) -> CertificateSignal:
     identity = identity_of(certificate)
     return CertificateSignal(
         identity.domain,

@@ -1,4 +1,4 @@
-"""Issues certificates with the own domain's authority, if this controller has it. Callers decide who gets one."""
+"""Issues certificates from the domain's CA, if this controller has its key. Callers handle authorization."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import CaSection, ConfigError, ControllerConfig
 from controller.fleet.enrollment.errors import CaUnavailable
-from controller.pki.key_store import AUTHORITY, KeyStore
+from controller.pki.key_store import CA_ENTRY, KeyStore
 from controller.pki.signing_queue import SigningQueue
 from controller.scheduling.steady_clock import utc_now
 from federation.writes.proposal import Proposal
@@ -44,9 +44,10 @@ R = TypeVar("R")
 
 
 class Issuer:
-    """Issues certificates for the own domain.
+    """Issues certificates for this controller's domain.
 
-    The key may be in a PKCS#11 token. So all that signs goes through `sign` or `submit`. It can raise `KeyUnavailable`.
+    The CA key may be in a PKCS#11 token, so all signing must go through `sign` or `submit`, which can raise
+    `KeyUnavailable`.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class Issuer:
         now: Callable[[], datetime] = utc_now,
     ) -> None:
         self._store = store
-        self._files = configured_authority(section)
+        self._files = configured_ca(section)
         self.own_domain = own_domain
         self._authenticator = authenticator
         self.machine_life = timedelta(hours=section.machine_lifetime_h)
@@ -67,43 +68,46 @@ class Issuer:
         self.recovery = timedelta(days=section.recovery_days)
         self.now = now
         self.queue = SigningQueue()
-        #: Where the settings want the key. None: where it is.
+        #: The configured location of the CA key, or None to leave the key where it is.
         self.key_uri = KeyUri.for_service(section.key) if section.key else None
-        #: What the leader cannot do in the PKCS#11 token, by task, even if it can sign.
+        #: Errors from the leader's PKCS#11 key management tasks, by task. Signing may still work.
         self.key_problems: dict[str, str] = {}
 
     def authority(self) -> Authority:
-        """Returns the authority, as it is now in the key store, or else in the files. Raises `CaUnavailable`."""
+        """Returns the CA from the key store, falling back to the configured files. Raises `AuthorityNotHeld`."""
         try:
-            authority = self._store.authority(self.now()) or self._in_files()
+            ca = self._store.authority(self.now()) or self._in_files()
         except (FilesUnusable, KeyUnreadable, CertificateRefused) as error:
             raise CaUnavailable(
-                f"the authority of {self.own_domain} cannot be used: {error}",
+                f"failed to load the CA of domain {self.own_domain}: {error}",
                 domain=self.own_domain,
             ) from error
-        if authority.identity.domain != self.own_domain or authority.identity.is_root:
+        if ca.identity.domain != self.own_domain or ca.identity.is_root:
             raise CaUnavailable(
-                f"{self._directory} holds {authority.identity}, and this controller "
-                f"is of domain {self.own_domain}",
+                f"{self._directory} contains {ca.identity}, but this controller requires the "
+                f"CA of domain {self.own_domain}",
                 domain=self.own_domain,
             )
-        return authority
+        return ca
 
     def _in_files(self) -> Authority:
         if self._files is None:
-            raise FilesUnusable(f"{self._store.directory} has none, and ca.directory is not set")
+            raise FilesUnusable(
+                f"{self._store.directory} contains no CA, and ca.directory is not set"
+            )
         return self._files.current(self.now())
 
     @property
     def _directory(self) -> Path:
-        if self._files is None or self._store.get(AUTHORITY) is not None:
+        if self._files is None or self._store.get(CA_ENTRY) is not None:
             return self._store.directory
         return self._files.directory
 
     def root_fingerprint(self) -> str:
-        """Returns the fingerprint of the root by which a newcomer trusts this controller. Raises `CaUnavailable`.
+        """Returns the fingerprint of the root CA that new clients should pin. Raises `AuthorityNotHeld`.
 
-        While the root is replaced, this is the old one: a newcomer comes from it to both, and can follow a rollback.
+        During a root rotation, this is the old root. A client that pins it can verify both roots and survives a
+        rollback.
         """
         root, bundle = self.authority().certificates[-1], self._authenticator.trust_bundle()
         if (
@@ -116,11 +120,14 @@ class Issuer:
 
     @property
     def uses_pkcs11(self) -> bool:
-        """Whether the authority's key is in a PKCS#11 token. Raises `CaUnavailable`."""
+        """Whether the CA key is in a PKCS#11 token. Raises `AuthorityNotHeld`."""
         return isinstance(self.authority().key, NamedKey)
 
     async def sign(self, sign: Callable[..., T], *arguments: object) -> T:
-        """Calls a function that signs with the authority's key. It may run in a thread, so it must not read facts."""
+        """Calls a function that signs with the CA key.
+
+        The function may run in another thread, so it must not read the replicated state.
+        """
         return await self.queue.run(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     async def submit(
@@ -128,15 +135,15 @@ class Issuer:
         submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
         decide: Callable[[Proposal], T],
     ) -> R:
-        """Passes a decision that calls `issue` or `signed` to the journal's `submit`. It may run several times."""
+        """Submits a journal decision that calls `issue` or `sign_in_decision`. The decision may run several times."""
         return await self.queue.submit(submit, decide)
 
     def signed(self, sign: Callable[..., T], *arguments: object) -> T:
-        """Like `sign`, in a decision of `submit`. Each run of the decision must pass equal arguments."""
+        """Like `sign`, but for use inside a decision passed to `submit`. Every run must pass equal arguments."""
         return self.queue.result_of(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     def issue(self, public_key: object, kind: Kind, name: str) -> x509.Certificate:
-        """In a decision of `submit`: issues a certificate for a machine or a user. Raises `CaUnavailable`."""
+        """Issues a machine or user certificate inside a decision passed to `submit`. Raises `AuthorityNotHeld`."""
         leaf = self.signed(self._leaf, self.authority(), public_key, kind, name)
         self._check_known(leaf)
         return leaf
@@ -144,7 +151,7 @@ class Issuer:
     async def renew(
         self, public_key: object, current: x509.Certificate, user_life: timedelta | None
     ) -> x509.Certificate:
-        """Issues the successor of a machine's or a user's certificate. Raises `CaUnavailable`."""
+        """Renews a machine or user certificate. Raises `AuthorityNotHeld`."""
         owner = identity_of(current)
         leaf = await self.sign(
             self._leaf, self.authority(), public_key, owner.kind, owner.name, current, user_life
@@ -154,7 +161,7 @@ class Issuer:
 
     def _leaf(
         self,
-        authority: Authority,
+        ca: Authority,
         public_key: object,
         kind: Kind,
         name: str,
@@ -162,7 +169,7 @@ class Issuer:
         user_life: timedelta | None = None,
     ) -> x509.Certificate:
         try:
-            return authority.issue(
+            return ca.issue(
                 public_key,
                 kind,
                 name,
@@ -172,26 +179,24 @@ class Issuer:
             )
         except (CertificateRefused, NameInvalid) as error:
             raise CaUnavailable(
-                f"the authority of {self.own_domain} cannot issue: {error}",
+                f"the CA of domain {self.own_domain} cannot issue the certificate: {error}",
                 domain=self.own_domain,
             ) from error
 
     def issue_own(self, public_key: object) -> tuple[x509.Certificate, ...]:
-        """Issues a new certificate for this controller, with the names in the present one.
+        """Issues a new certificate for this controller with the same names, and returns it with its intermediates.
 
-        Returns it with its intermediates. Call it through `sign`, or in a thread.
-
-        Does not check whether others know the authority: see `check_published`. Raises `CaUnavailable`,
-        `CertificateRefused`, `NameInvalid`.
+        Call this through `sign` or in a thread. Use `check_published` first to make sure that peers trust the CA.
+        Raises `AuthorityNotHeld`, `CertificateRefused` or `NameInvalid`.
         """
-        current, authority = self._authenticator.credentials.current.leaf, self.authority()
-        controller_name = dns_name_of(authority.path, authority.identity.trust_domain)
+        current, ca = self._authenticator.credentials.current.leaf, self.authority()
+        controller_name = dns_name_of(ca.path, ca.identity.trust_domain)
         dns = [
             name
             for name in dns_names_of(current)
             if name not in (controller_name, nodes_name_of(controller_name))
         ]
-        leaf = authority.issue(
+        leaf = ca.issue(
             public_key,
             Kind.CONTROLLER,
             identity_of(current).name,
@@ -200,10 +205,10 @@ class Issuer:
             servers=ServerNames(dns, ip_addresses_of(current)),
             renewed_from=current,
         )
-        return (leaf, *authority.intermediates)
+        return (leaf, *ca.intermediates)
 
     def has_replaced(self, leaf: x509.Certificate) -> bool:
-        """Returns whether the authority has had a new certificate since it issued `leaf`. Raises `CaUnavailable`."""
+        """Returns whether the CA has been replaced since `leaf` was issued. Raises `AuthorityNotHeld`."""
         try:
             check_issued(leaf, [self.authority().certificate], leaf.not_valid_after_utc)
         except CertificateRefused:
@@ -211,22 +216,22 @@ class Issuer:
         return False
 
     def check_published(self) -> None:
-        """Raises `CaUnavailable` if the log declares other authorities for the own domain, but not the present one.
+        """Raises `AuthorityNotHeld` if the event log lists CAs for this domain, but not the current CA.
 
-        Other controllers would refuse the certificates it issues. If the log declares none at all, there is nothing to
-        wait for.
+        Other controllers would reject certificates from an unpublished CA. The check passes if the log lists no CA at
+        all.
         """
         published = self._authenticator.published_authorities(self.own_domain)
         own_key = self.authority().certificate.public_key()
-        if published and own_key not in [each.public_key() for each in published]:
+        if published and own_key not in [ca.public_key() for ca in published]:
             raise CaUnavailable(
-                f"{self._directory} holds an authority of {self.own_domain} that is not stated yet; this "
-                "controller goes on by its present certificate until it is",
+                f"the CA for domain {self.own_domain} in {self._directory} has not been published "
+                "yet; this controller keeps its current certificate until then",
                 domain=self.own_domain,
             )
 
     def answer(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
-        """Returns the message that gives a certificate to its owner. Raises `CaUnavailable`."""
+        """Builds the API message for an issued certificate and its intermediates. Raises `AuthorityNotHeld`."""
         issued = join_pb2.IssuedCertificate(
             certificates=[to_der(c) for c in (leaf, *self.authority().intermediates)]
         )
@@ -234,19 +239,20 @@ class Issuer:
         return issued
 
     def _check_known(self, leaf: x509.Certificate) -> None:
-        """Raises `CaUnavailable` if this controller would refuse the certificate: its owner would be locked out."""
+        """Raises `AuthorityNotHeld` if this controller would reject the certificate and lock out its owner."""
         try:
             check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
         except CertificateRefused as error:
             raise CaUnavailable(
-                f"{self._directory} holds an authority of {self.own_domain} that the log does not accept; "
-                f"`souverixctl get rotation {self.own_domain}` shows those that it does",
+                f"the CA for domain {self.own_domain} in {self._directory} is not trusted according "
+                f"to the event log; run `souverixctl get rotation {self.own_domain}` to list the "
+                "trusted CAs",
                 domain=self.own_domain,
             ) from error
 
 
-def configured_authority(section: CaSection) -> ReloadedAuthority | None:
-    """Returns the files of the authority, if the settings name some. They count until the key store has one."""
+def configured_ca(section: CaSection) -> ReloadedAuthority | None:
+    """Returns the CA in `ca.directory`, if that is set. It is used until the key store contains a CA."""
     passphrase = Path(section.passphrase_file) if section.passphrase_file else None
     if not section.directory:
         return None
@@ -256,12 +262,12 @@ def configured_authority(section: CaSection) -> ReloadedAuthority | None:
 def load_issuer(
     config: ControllerConfig, authenticator: CertificateAuthenticator | None, store: KeyStore
 ) -> Issuer | None:
-    """Returns the configured issuer; None without TLS or an authority. Raises `ConfigError` if it is unusable."""
+    """Creates the issuer, or returns None without TLS or a CA. Raises `ConfigError` if the CA is unusable."""
     if config.ca is None or authenticator is None:
         return None
     issuer = Issuer(config.ca, config.controller.domain, authenticator, store)
     try:
         issuer.authority()
     except CaUnavailable as error:
-        raise ConfigError(f"authority: {error}") from error
+        raise ConfigError(f"ca: {error}") from error
     return issuer

@@ -1,12 +1,12 @@
-"""Encrypts the shared keys of a controller for its replicas.
+"""Envelope encryption of a controller's shared keys for its replicas.
 
-A replica proves nothing, and nobody lists the replicas: whoever has one of the controller's signing keys can open the
-envelope. So a replica that was down opens it with the key that it knew last.
+There is no list of recipients. Any of the controller's signing keys decrypts the envelope, so a replica that was
+offline can use the last key that it received. The layout is:
 
-    1 byte        format: 1
-    1 byte        number of slots
-    40 bytes each a random key, wrapped (RFC 3394) with a key derived from one signing key (HKDF-SHA256, RFC 5869)
-    the rest      the shared keys, encrypted with that key by AES-256-GCM; the bytes before are authenticated, too
+    1 byte         format version (1)
+    1 byte         number of key slots
+    40 bytes/slot  the random data key, wrapped (RFC 3394) with a key derived from a signing key (HKDF-SHA256, RFC 5869)
+    remainder      the shared keys, encrypted with the data key (AES-256-GCM); the header is authenticated too
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ _FORMAT = 1
 _PURPOSE = b"souverix.shared-keys.v1"
 _SLOT_BYTES = 40
 
-#: Each key encrypts one message, so the nonce can be fixed.
+#: A fixed nonce is safe because every data key encrypts exactly one message.
 _NONCE = bytes(12)
 
 
 def seal(shared: SharedKeys) -> bytes:
-    """Returns the envelope of the shared keys. Raises `KeyUnreadable` if they are too large."""
+    """Encrypts the shared keys into an envelope. Raises `KeyUnreadable` if they are too large."""
     key = AESGCM.generate_key(256)
-    readers = [each for each in (shared.next_signing_key, *shared.signing_keys[::-1]) if each]
+    readers = [signer for signer in (shared.next_signing_key, *shared.signing_keys[::-1]) if signer]
     slots = [aes_key_wrap(reader.derive_key(_PURPOSE), key) for reader in readers]
     header = bytes([_FORMAT, len(slots)]) + b"".join(slots)
     return header + AESGCM(key).encrypt(_NONCE, shared.encode(), header)
 
 
 def unseal(envelope: bytes, readers: Iterable[Ed25519Signer]) -> SharedKeys:
-    """Returns the shared keys in an envelope. Raises `KeyUnreadable` if none of the keys opens it."""
+    """Decrypts an envelope. Raises `KeyUnreadable` if none of the `readers` keys can decrypt it."""
     if len(envelope) < 2 or envelope[0] != _FORMAT:
-        raise KeyUnreadable("the shared keys have a format that this release does not know")
+        raise KeyUnreadable("the shared keys use a format that this version does not support")
     end = 2 + envelope[1] * _SLOT_BYTES
     for reader in readers:
         wrapping_key = reader.derive_key(_PURPOSE)
@@ -52,4 +52,4 @@ def unseal(envelope: bytes, readers: Iterable[Ed25519Signer]) -> SharedKeys:
                 return SharedKeys.decode(
                     AESGCM(key).decrypt(_NONCE, envelope[end:], envelope[:end])
                 )
-    raise KeyUnreadable("no signing key of this replica opens the shared keys")
+    raise KeyUnreadable("none of this replica's signing keys can decrypt the shared keys")

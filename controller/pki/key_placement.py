@@ -1,4 +1,4 @@
-"""Where the keys of the domain's authority are: in the key store, or in the PKCS#11 token of `ca.key`."""
+"""Moves the domain's CA keys from the key store into the PKCS#11 token configured in `ca.key`."""
 
 from __future__ import annotations
 
@@ -15,25 +15,26 @@ from souverix.trust.files import AUTHORITY_KEY_FILE
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey
 
 
-def is_placed(key: TlsKey, uri: KeyUri) -> bool:
-    """Whether a key is in the PKCS#11 token of a URI, under any name: a rotation gives it another one."""
+def is_in_token(key: TlsKey, uri: KeyUri) -> bool:
+    """Returns whether `key` is in the PKCS#11 token at `uri`. Ignores the label and ID, which rotation changes."""
     return isinstance(key, Pkcs11Key) and replace(key.uri, label=uri.label, id=uri.id) == uri
 
 
-def place(key: TlsKey, uri: KeyUri) -> TlsKey:
-    """Returns the same key in the PKCS#11 token of a URI, after it has signed there. Blocks. Raises `KeyUnavailable`.
+def move_to_token(key: TlsKey, uri: KeyUri) -> TlsKey:
+    """Returns a handle to `key` in the PKCS#11 token at `uri`, verified by a test signature.
 
-    A key in software is imported. Another must be there already, under its present name.
+    A software key is imported. A PKCS#11 key must already be in the token under its current name. This call blocks, and
+    raises `KeyUnavailable`.
     """
     if not isinstance(key, Pkcs11Key):
         return cast(TlsKey, import_key(key, uri))
-    found = key_at(replace(uri, label=key.uri.label, id=key.uri.id), key.public_key())
-    found.check()
-    return cast(TlsKey, found)
+    token_key = key_at(replace(uri, label=key.uri.label, id=key.uri.id), key.public_key())
+    token_key.check()
+    return cast(TlsKey, token_key)
 
 
-def leftover_file(section: CaSection) -> Path | None:
-    """Returns the file of the settings that holds a private key, if there is one. Backups have it, too."""
+def find_leftover_key_file(section: CaSection) -> Path | None:
+    """Returns the key file in `ca.directory` if it still contains a private key, which backups would include."""
     path = Path(section.directory) / AUTHORITY_KEY_FILE
     try:
         return path if section.directory and not is_uri(read_bounded(path, MAX_KEY_BYTES)) else None

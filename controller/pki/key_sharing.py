@@ -1,9 +1,16 @@
-"""Brings the private keys that a leader makes to all replicas of its controller.
+"""Distributes the private keys that the leader generates to all replicas of a controller.
 
-The leader stores them, encrypted, as a record beside the log. So they are in no commit, and no peer gets them. It does
-this before the log puts them to use, and every replica reads the record before it becomes leader: a leader always has
-the keys that its log demands. Each replica also keeps them in its own key store, from which a leader puts the record
-back after the log was moved or restored.
+Invariant: the leader has every private key that the event log requires.
+
+The leader stores the encrypted keys in a record next to the log. The record is not part of any commit, so it is never
+synced to peers. It is written before any event relies on a new key, and every replica reads it before becoming the
+leader.
+
+For example, r1 generates key B, writes it to the record, commits the rotation from A to B, and crashes. r2 decrypts the
+record with A before taking over, and signs with B. Had r1 crashed before the commit, r2 would have continued with A.
+
+Each replica also copies the keys to its local key store, from which the leader recreates the record after the log is
+moved or restored. This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -18,7 +25,7 @@ from controller.config.sections import ControllerSection
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Leadership, Log
 from controller.pki.key_envelope import seal, unseal
-from controller.pki.key_store import AUTHORITY, SharedKeys, authority_pem
+from controller.pki.key_store import CA_ENTRY, SharedKeys, ca_to_pem
 from controller.pki.signing_keys import SigningKeys
 from controller.scheduling.tasks import run_uninterrupted
 from federation.events.identifiers import Origin
@@ -29,23 +36,23 @@ from souverix.trust.errors import TrustError
 
 _log = logging.getLogger(__name__)
 
-#: The name of the record.
-RECORD = "keys"
+#: The name of the log backend record that contains the encrypted keys.
+RECORD_NAME = "keys"
 
-#: Seconds between two looks at the record and at the operator's files. So a new key is everywhere within seconds.
+#: Polling interval for the record and the operator's key files. A new key reaches all replicas within seconds.
 POLL_INTERVAL_S = 2.0
 
 
 class LeaderJournal(Protocol):
-    """The journal of a leader."""
+    """The part of the leader's journal that key sharing needs."""
 
     @property
     def fencing_token(self) -> int:
-        """The token of its leadership."""
+        """The fencing token of the current leadership."""
 
 
 class KeySharing:
-    """The shared keys of one replica. `incarnation` returns the one under which it writes."""
+    """Keeps a replica's shared keys in sync. `incarnation` returns the controller's current incarnation."""
 
     def __init__(
         self,
@@ -63,13 +70,13 @@ class KeySharing:
         self._domain = identity.domain
         self._origin: Callable[[], Origin] = lambda: Origin(identity.id, incarnation())
         self._lock = asyncio.Lock()
-        #: The record as this replica saw it last, and the version in it; 0 if it cannot be read.
+        #: The last record seen, and its version. The version is 0 if the record is unreadable.
         self._record, self._record_version = b"", 0
         self._logged_problem = ""
 
     @property
     def signing_blocked(self) -> str:
-        """Why this controller may not sign now; empty when it may."""
+        """The reason why this controller may not sign events, or "" if it may."""
         return blocked_reason(self._state, self._origin(), self._domain, self._signer.key_id)
 
     @contextmanager
@@ -82,14 +89,15 @@ class KeySharing:
             self._listeners.remove(listener)
 
     def follow(self) -> None:
-        """Switches to the signing key that is in force according to the log, if this replica has it."""
+        """Switches to the signing key that the event log marks as active, if this replica has that key."""
         self._signer.follow(self._state, self._origin(), self._domain)
 
     async def fetch(self) -> None:
-        """Stores the keys in the record, if they are newer. Raises `LogUnavailable`; other failures are logged."""
+        """Reads the record and stores its keys if they are newer. Raises `LogUnavailable`; other errors are logged."""
         async with self._lock:
-            record = await self._log.get_record(RECORD)
-            self.follow()  # A key that was granted from above is the only one that opens the record.
+            record = await self._log.get_record(RECORD_NAME)
+            # If the parent has granted a new key, only that key can decrypt the record.
+            self.follow()
             try:
                 if record != self._record:
                     await self._take(record)
@@ -101,43 +109,45 @@ class KeySharing:
             self.follow()
 
     async def follow_leader(self) -> None:
-        """Fetches the keys again and again, until cancelled. A standby does this."""
+        """Polls for new keys until cancelled. Runs on standbys."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            with suppress(OSError, TrustError):  # The leader reports files that cannot be used.
+            with suppress(OSError, TrustError):  # The leader reports unusable files.
                 await asyncio.to_thread(self._signer.reload)
-            with suppress(LogError):  # Following the log reports these.
+            with suppress(LogError):  # The log follower reports these errors.
                 await self.fetch()
 
     async def share(self, journal: LeaderJournal, changes: Mapping[str, bytes | None]) -> None:
-        """Changes entries for all replicas, all or none; None removes one. Call it before the log needs them.
+        """Atomically updates key store entries for all replicas. A value of None removes the entry.
 
-        Raises `KeyNotInForce`, `TrustError`, `LogError`. After an error, the next leader may have them nevertheless.
+        Call this before committing an event that relies on the entries. Raises `KeyNotInForce`, `TrustError` or
+        `LogError`, in which case the next leader may still see the update.
         """
         async with self._lock:
-            if why := self.signing_blocked:
-                raise key_not_in_force(why)
-            if (
-                self._record_version > self.store.shared.version
-            ):  # The disk has refused them before.
-                await self._take(await self._log.get_record(RECORD))
+            if reason := self.signing_blocked:
+                raise key_not_in_force(reason)
+            if self._record_version > self.store.shared.version:  # An earlier local write failed.
+                await self._take(await self._log.get_record(RECORD_NAME))
             shared = self.store.shared.changed(self._signer.current, changes)
             await self._put(journal, shared)
             await self._keep(shared)
 
-    async def export(self, journal: LeaderJournal, authority: Authority | None) -> bytes:
-        """Returns the keys for `KeyStore.install` on a new replica, not encrypted. Raises what `share` raises.
+    async def export(self, journal: LeaderJournal, ca: Authority | None) -> bytes:
+        """Returns the plaintext keys for `KeyStore.install` on a new replica. Raises the same errors as `share`.
 
-        `authority` is the one in use. The new replica gets it even if it is only in the files of the settings so far.
+        `ca` is the CA in use. It is added to the shared keys if it only exists in the configured files.
         """
-        if authority is not None and self.store.get(AUTHORITY) is None:
-            await self.share(journal, {AUTHORITY: authority_pem(authority)})
+        if ca is not None and self.store.get(CA_ENTRY) is None:
+            await self.share(journal, {CA_ENTRY: ca_to_pem(ca)})
         elif not self.store.shared.has_signed_with(self._signer.current):
             await self.share(journal, {})
         return self.store.shared.encode()
 
     async def settle(self, journal: LeaderJournal) -> None:
-        """Notes the signing key in force, and puts the record back if it is lost. Raises what `share` raises."""
+        """Adds the active signing key to the shared keys, and rewrites the record if it is missing or outdated.
+
+        Raises the same errors as `share`.
+        """
         if self._logged_problem:
             await self.fetch()
         if not self.store.shared.version or self.signing_blocked:
@@ -149,19 +159,19 @@ class KeySharing:
                 await self._put(journal, self.store.shared)
 
     async def _take(self, record: bytes) -> None:
-        own = self.store.shared
+        local_keys = self.store.shared
         self._record, self._record_version = b"", 0
         if record:
-            found = unseal(record, (self._signer.current, *own.signing_keys[::-1]))
-            self._record_version = found.version
-            if found.version > own.version:
-                await self._keep(found)
+            record_keys = unseal(record, (self._signer.current, *local_keys.signing_keys[::-1]))
+            self._record_version = record_keys.version
+            if record_keys.version > local_keys.version:
+                await self._keep(record_keys)
             self._record = record
 
     async def _put(self, journal: LeaderJournal, shared: SharedKeys) -> None:
         record = seal(shared)
-        self._record, self._record_version = b"", 0  # The outcome may be unknown.
-        await self._log.put_record(Leadership(journal.fencing_token), RECORD, record)
+        self._record, self._record_version = b"", 0  # A failed write has an unknown outcome.
+        await self._log.put_record(Leadership(journal.fencing_token), RECORD_NAME, record)
         self._record, self._record_version = record, shared.version
 
     async def _keep(self, shared: SharedKeys) -> None:

@@ -1,11 +1,11 @@
-"""The keys and certificates that a controller changes by itself, in the directory `keys` of its `data_dir`.
+"""The key store in `data_dir/keys`, which contains the keys and certificates that the controller manages.
 
-    identity.pem   this replica's key and certificates
-    roots.pem      the roots that it trusts
-    shared.json    what all replicas have alike: signing keys, the authority of the domain, and the seeds for secrets
+    identity.pem   this replica's TLS key and certificate chain
+    roots.pem      the trusted root CAs
+    shared.json    the keys common to all replicas: signing keys, the domain's CA, and the seeds for secrets
 
-The files that the settings name only begin these: they count until the controller has stored something in their place.
-`controller.pki.key_sharing` brings `shared.json` to all replicas.
+Files in the configuration only provide initial values, and are used until the controller stores a replacement here.
+`controller.pki.key_sharing` distributes `shared.json` to all replicas.
 """
 
 from __future__ import annotations
@@ -33,49 +33,49 @@ from souverix.trust.files import TrustFiles, write_file, write_identity, write_r
 from souverix.trust.keys import read_signing_key
 from souverix.trust.keys import to_pem as key_to_pem
 
-#: The entry with the domain's authority, as `authority_pem` makes it.
-AUTHORITY = "authority"
+#: The entry that contains the domain's CA, in the format of `ca_to_pem`.
+CA_ENTRY = "authority"
 
-#: The entry with the signing key that is about to be put in force.
+#: The entry that contains the signing key that is about to be activated.
 NEXT_SIGNING_KEY = "next-signing-key"
 
-#: The entry with the incarnation in which the signing key was last rotated, as a decimal number.
+#: The entry that contains the incarnation of the last signing key rotation, as a decimal number.
 ROTATION_INCARNATION = "rotation-incarnation"
 
-#: How many signing keys are kept. A replica that has missed this many rotations must join again.
+#: Number of signing keys to retain. A replica that has missed this many rotations must rejoin.
 MAX_SIGNING_KEYS = 64
 
-#: Largest size of the shared keys, in bytes. They are one value in etcd. An authority takes about 3 KiB.
+#: Maximum size of the shared keys, which are stored as a single etcd value. A CA needs about 3 KiB.
 MAX_SHARED_BYTES = 512 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class SharedKeys:
-    """The private keys that all replicas of a controller have."""
+    """The private keys common to all replicas of a controller."""
 
-    #: Of two versions, the higher one counts. 0: nothing is stored. It is a time in milliseconds, so that a change
-    #: after a restore also replaces the later changes that the backup lacks.
+    #: The higher version wins, and 0 means that no keys are stored. Versions are timestamps in milliseconds, so that a
+    #: change made after a restore also supersedes changes that are missing from the backup.
     version: int = 0
-    #: The signing keys that were put in force, the newest last. A restored log may need an earlier one.
+    #: The signing keys that have been active, oldest first. A restored log may require an older key.
     signing_keys: tuple[Ed25519Signer, ...] = field(default=(), repr=False)
     #: Other keys by name, as PEM or other text.
     entries: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @classmethod
     def decode(cls, data: bytes) -> SharedKeys:
-        """Reads what `encode` returns. Raises `KeyUnreadable`."""
+        """Parses the output of `encode`. Raises `KeyUnreadable`."""
         try:
-            found = json.loads(data)
+            document = json.loads(data)
             return cls(
-                int(found["version"]),
-                tuple(_signer(pem.encode()) for pem in found["signing_keys"]),
-                {name: pem.encode() for name, pem in found["entries"].items()},
+                int(document["version"]),
+                tuple(_parse_signer(pem.encode()) for pem in document["signing_keys"]),
+                {name: pem.encode() for name, pem in document["entries"].items()},
             )
         except (ValueError, LookupError, TypeError, AttributeError) as error:
-            raise KeyUnreadable("these are not the keys of a controller") from error
+            raise KeyUnreadable("the controller's shared keys are malformed") from error
 
     def encode(self) -> bytes:
-        """Returns the keys as JSON, not encrypted. Raises `KeyUnreadable` if they are too large to be read again."""
+        """Serializes the keys as plaintext JSON. Raises `KeyUnreadable` if they exceed `MAX_SHARED_BYTES`."""
         document = {
             "version": self.version,
             "signing_keys": [key.pem.decode() for key in self.signing_keys],
@@ -83,14 +83,16 @@ class SharedKeys:
         }
         data = json.dumps(document, indent=1).encode()
         if len(data) > MAX_SHARED_BYTES:
-            raise KeyUnreadable(f"keys of {len(data)} bytes; at most {MAX_SHARED_BYTES} are stored")
+            raise KeyUnreadable(
+                f"the shared keys are too large: {len(data)} bytes (limit {MAX_SHARED_BYTES})"
+            )
         return data
 
     @property
     def next_signing_key(self) -> Ed25519Signer | None:
-        """The signing key that is about to be put in force, or None. Raises `KeyUnreadable`."""
+        """The signing key that is about to be activated, or None. Raises `KeyUnreadable`."""
         pem = self.entries.get(NEXT_SIGNING_KEY)
-        return None if pem is None else _signer(pem)
+        return None if pem is None else _parse_signer(pem)
 
     @property
     def rotation_incarnation(self) -> int:
@@ -99,15 +101,16 @@ class SharedKeys:
 
     def has_signed_with(self, key: Ed25519Signer) -> bool:
         """Returns whether a key is among the signing keys."""
-        return any(each.key_id == key.key_id for each in self.signing_keys)
+        return any(signer.key_id == key.key_id for signer in self.signing_keys)
 
-    def changed(self, in_force: Ed25519Signer, changes: Mapping[str, bytes | None]) -> SharedKeys:
-        """Returns the next version, which has the signing key in force. None removes an entry."""
+    def changed(self, active_key: Ed25519Signer, changes: Mapping[str, bytes | None]) -> SharedKeys:
+        """Returns the next version, with `active_key` included and `changes` applied. None removes an entry."""
         keys, entries, next_key = self.signing_keys, dict(self.entries), self.next_signing_key
-        if not self.has_signed_with(in_force):
-            # A key that succeeds none was granted from above, as after a theft: the earlier ones open nothing any more.
-            succeeds = next_key is not None and next_key.key_id == in_force.key_id
-            keys = (*keys, in_force)[-MAX_SIGNING_KEYS:] if succeeds else (in_force,)
+        if not self.has_signed_with(active_key):
+            # A key that is not the planned successor was granted by the parent, as after a compromise. Drop the older
+            # keys, so that they cannot decrypt future envelopes.
+            is_successor = next_key is not None and next_key.key_id == active_key.key_id
+            keys = (*keys, active_key)[-MAX_SIGNING_KEYS:] if is_successor else (active_key,)
             entries.pop(NEXT_SIGNING_KEY, None)
         return SharedKeys(
             max(self.version + 1, time.time_ns() // 1_000_000),
@@ -117,14 +120,14 @@ class SharedKeys:
 
 
 class KeyStore:
-    """The key store of one replica. Raises `FilesUnusable` if its shared keys cannot be read.
+    """A replica's key store. The directory is created on the first write.
 
-    Its methods that write raise `FilesUnusable`. It creates nothing before the first of them is called.
+    Raises `FilesUnusable` if the shared keys cannot be read or a write fails.
     """
 
     def __init__(self, data_dir: Path) -> None:
         self.directory = data_dir / KEY_DIRECTORY
-        #: This replica's certificate and roots. They need not exist.
+        #: The paths of this replica's certificate and root CAs. The files may not exist.
         self.tls_files = TrustFiles.in_directory(self.directory)
         self.shared = SharedKeys()
         self._authorities: dict[str, Authority] = {}
@@ -141,21 +144,21 @@ class KeyStore:
         """Returns an entry of the shared keys, or None."""
         return self.shared.entries.get(name)
 
-    def authority(self, at: datetime, name: str = AUTHORITY) -> Authority | None:
-        """Returns the authority in an entry, or None. Raises `KeyUnreadable`, `CertificateRefused`."""
-        # The cache is taken first: `replace` may run meanwhile, in another thread.
-        opened, pem = self._authorities, self.get(name)
+    def authority(self, at: datetime, name: str = CA_ENTRY) -> Authority | None:
+        """Returns the CA in entry `name`, or None. Raises `KeyUnreadable` or `CertificateRefused`."""
+        # Read the cache before the entry, because another thread may call `replace` in between.
+        cache, pem = self._authorities, self.get(name)
         if pem is None:
             return None
-        if name not in opened:
+        if name not in cache:
             chain = parse_pem(pem)
-            opened[name] = Authority.opened(
+            cache[name] = Authority.opened(
                 read_authority_key(pem), chain[:-1] or chain, chain[-1:], at
             )
-        return opened[name]
+        return cache[name]
 
     def begin(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:
-        """Stores the first shared keys of a new controller."""
+        """Stores a new controller's initial shared keys."""
         self.replace(SharedKeys().changed(signer, entries))
 
     def install(self, exported: bytes) -> None:
@@ -163,7 +166,7 @@ class KeyStore:
         self.replace(SharedKeys.decode(exported))
 
     def replace(self, shared: SharedKeys) -> None:
-        """Replaces the shared keys of this replica alone."""
+        """Replaces the shared keys on this replica only."""
         write_file(self._made() / SHARED_KEYS_FILE, shared.encode(), private=True)
         self.shared, self._authorities = shared, {}
 
@@ -179,14 +182,14 @@ class KeyStore:
         try:
             make_private_directory(self.directory)
         except OSError as error:
-            raise FilesUnusable(f"{self.directory} cannot be made: {error.strerror}") from error
+            raise FilesUnusable(f"failed to create {self.directory}: {error.strerror}") from error
         return self.directory
 
 
-def authority_pem(authority: Authority) -> bytes:
-    """Returns an authority as an entry: its key in clear or its reference, and its certificates up to the root."""
-    return key_to_pem(authority.key) + to_pem(authority.certificates)
+def ca_to_pem(ca: Authority) -> bytes:
+    """Encodes a CA as a key store entry: its plaintext key or key reference, followed by its chain up to the root."""
+    return key_to_pem(ca.key) + to_pem(ca.certificates)
 
 
-def _signer(pem: bytes) -> Ed25519Signer:
+def _parse_signer(pem: bytes) -> Ed25519Signer:
     return Ed25519Signer(read_signing_key(pem))

@@ -1,6 +1,6 @@
-"""Renews the certificate of a controller that has its domain's authority.
+"""Renews the controller's own certificate, if the controller has its domain's CA.
 
-`controller.features.access.certificates` then loads the new files, as if somebody had replaced them by hand.
+`controller.features.access.certificates` then reloads the files, just as it does after a manual replacement.
 """
 
 from __future__ import annotations
@@ -20,28 +20,26 @@ from souverix.trust.keys import new_tls_key, to_pem
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between checks whether the renewal is due. A rotation waits for this.
+#: Interval between checks for whether renewal is due. It adds to the duration of a CA rotation.
 CHECK_INTERVAL_S = 2.0
 
 
-class OwnRenewal:
+class ControllerCertificateRenewer:
     """Renews the controller's certificate in the key store. Runs on every replica, because each has its own."""
 
     def __init__(self, issuer: Issuer, credentials: ReloadedCredentials, store: KeyStore) -> None:
         self._issuer = issuer
         self._credentials = credentials
         self._store = store
-        #: Why the last attempt failed. Empty: it did not fail.
+        #: The error from the last attempt. Empty if it succeeded.
         self.problem = ""
 
     def blocker(self) -> str:
-        """Returns why the certificate cannot be renewed, even before that is due, or an empty text."""
+        """Returns why renewal would fail, even if it is not yet due, or "" if no problem is known."""
         keys = self._store.directory
         directory = keys if keys.exists() else keys.parent
         if not os.access(directory, os.W_OK):
-            return (
-                f"{directory} cannot be written by this process; give it to the controller's user"
-            )
+            return f"{directory} is not writable; make the controller's user its owner"
         return self.problem
 
     async def run(self) -> None:
@@ -64,7 +62,7 @@ class OwnRenewal:
         return (
             now >= renewal_time(leaf)
             or now >= issue_time(leaf) + self._issuer.controller_life * RENEWED_AT
-            or is_from_future(leaf, now)  # The certificate was renewed while the clock ran ahead.
+            or is_from_future(leaf, now)  # Issued while the clock was ahead.
             or self._issuer.has_replaced(leaf)
         )
 
@@ -73,7 +71,7 @@ class OwnRenewal:
         key = new_tls_key()
         certificates = self._issuer.issue_own(key.public_key())
         roots, root = self._credentials.current.roots, self._issuer.authority().certificates[-1]
-        if root not in roots:  # This replica was down while the root was replaced.
+        if root not in roots:  # This replica was offline during a root CA rotation.
             self._store.write_roots((*roots, root))
         self._store.write_identity(to_pem(key), certificates)
         _log.info(

@@ -1,4 +1,4 @@
-"""Reads the configured root of trust, and checks at the start that it matches the log."""
+"""Loads the configured root of trust and verifies at startup that it matches the event log."""
 
 from __future__ import annotations
 
@@ -13,32 +13,33 @@ from souverix.formats.bundle.root_chain import RootFileRefused, read_chain
 from souverix.v1 import signing_key_pb2
 
 _ADVICE = (
-    "name the chain of roots that leads from that key to the genesis in trust.root_chain (a controller that runs gives "
-    "it: souverixctl pki root chain --out FILE), or correct the key"
+    "correct the key, or set trust.root_chain to the chain of root keys that links it to the genesis "
+    "record (export the chain from a running controller with `souverixctl pki root chain --out FILE`)"
 )
 
 
 def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession, ...]:
-    """Returns the chain from the configured root to the genesis; empty if none is configured. Raises `ConfigError`."""
+    """Returns the root key successions in `trust.root_chain`, if it is set. Raises `ConfigError`."""
     path = trust.root_chain
     if not path:
         return ()
     try:
         chain = read_chain(Path(path).read_bytes()).successions
     except OSError as error:
-        raise ConfigError(f"trust.root_chain {path} cannot be read: {error.strerror}") from error
+        raise ConfigError(f"failed to read trust.root_chain {path}: {error.strerror}") from error
     except RootFileRefused as error:
         raise ConfigError(f"trust.root_chain {path}: {error}") from error
     if bytes.fromhex(trust.root_public_key) not in root_keys_in_chain(chain):
         raise ConfigError(
-            f"trust.root_public_key is none of the roots in trust.root_chain {path}; one of the two is of another "
-            "federation, or the chain is too old (souverixctl pki root verify shows what is in it)"
+            f"trust.root_public_key is not in trust.root_chain {path}: they belong to different "
+            "federations, or the chain is outdated; inspect the chain with `souverixctl pki root "
+            "verify`"
         )
     return tuple(chain)
 
 
 def check_roots(state: FederationState, config: ControllerConfig) -> None:
-    """Raises `ConfigError` if the log is based on another root than the configured one: no write would be valid."""
+    """Raises `ConfigError` if the event log has a different root of trust, which would make every write invalid."""
     own_domain = config.controller.domain
     path = state.authority.path_of(own_domain)
     if path is None:
@@ -46,22 +47,24 @@ def check_roots(state: FederationState, config: ControllerConfig) -> None:
             state
         ):
             raise ConfigError(
-                f"trust.root_public_key did not sign the genesis in this controller's log: {_ADVICE}"
+                "trust.root_public_key did not sign the genesis record in this controller's event "
+                f"log; {_ADVICE}"
             )
         return
     succession = state.winner(succession_key(path[0]))
     if succession is not None and state.keys.roots.rejection_reason(succession.body()) is not None:
         raise ConfigError(
-            "trust.root_chain names other roots than the log does: one of the two was signed by a stolen root key. "
-            "Find out which before this controller goes on"
+            "trust.root_chain conflicts with the root keys in the event log, so one of them was "
+            "signed with a compromised root key. Determine which is genuine before starting this "
+            "controller"
         )
 
 
 def is_genesis_waiting(state: FederationState) -> bool:
-    """Returns whether a genesis was received that the configured root does not cover."""
+    """Returns whether a received genesis record is blocked because its root key is not trusted."""
     return any(state.streams[stream].waiting_reason == ROOT_UNKNOWN for stream in state.blocked)
 
 
 def succession_key(root_domain: str) -> Key[signing_key_pb2.RootSuccession]:
-    """Returns the key of the fact that holds the newest root succession."""
+    """Returns the key of the record that contains the latest root key succession."""
     return Key(root_domain, f"domains/{root_domain}", ROOT_SUCCESSION)

@@ -1,4 +1,6 @@
-"""Encrypts the domains' secrets in a configuration anew for the node that gets it. Nothing of this is in the log."""
+"""Re-encrypts the domain secrets in a node's configuration to that node's key. The results are never written to the
+log.
+"""
 
 from __future__ import annotations
 
@@ -24,64 +26,73 @@ from souverix.trust.secret_values import (
     public_key_in,
 )
 
-#: The longest reason, in characters. It names a field, which can have any length.
-MAX_REASON = 500
+#: Maximum length of the reason for withholding a secret. The reason includes a field path of arbitrary length.
+MAX_REASON_CHARS = 500
 
 
-class Link(Protocol):
-    """The link of a node: its domain, and its public key for secrets."""
+class SecretRecipient(Protocol):
+    """A connected node's domain and public encryption key."""
 
     domain: str
     encryption_key: bytes
 
 
 class SecretDelivery:
-    """The secrets that one replica delivers."""
+    """Prepares secrets for delivery to the nodes connected to this replica."""
 
     def __init__(
         self, store: KeyStore, state: FederationState, identity: ControllerSection
     ) -> None:
         self._state, self._me = state, identity
         self._keys = DomainKeys(store, state, identity)
-        #: A site that has moved keeps its secrets.
+        #: Secrets encrypted for the site's former domains remain usable after a move.
         self._former_domains = {move.source for move in read_moves(self._me.data_dir)}
-        # Many nodes get the same values.
+        # Cached because many nodes receive the same secrets.
         self._value = lru_cache(MAX_SECRETS)(self._decrypted)
 
-    def add_to(self, apply: ResolvedConfig, link: Link) -> None:
-        """Sets `secrets` and `withheld_secrets` for the node of a link."""
-        declared = [(names, text) for names, text in declared_secrets(apply) if key_name_of(text)]
-        if len(declared) > MAX_SECRETS or sum(len(text) for _, text in declared) > MAX_SECRET_BYTES:
+    def add_to(self, apply: ResolvedConfig, link: SecretRecipient) -> None:
+        """Populates `apply.secrets` and `apply.withheld_secrets` for the node on `link`."""
+        secrets = [
+            (names, ciphertext)
+            for names, ciphertext in declared_secrets(apply)
+            if key_name_of(ciphertext)
+        ]
+        if (
+            len(secrets) > MAX_SECRETS
+            or sum(len(ciphertext) for _, ciphertext in secrets) > MAX_SECRET_BYTES
+        ):
             return
-        for names, text in declared:
+        for names, ciphertext in secrets:
             try:
-                apply.secrets[id_of(text)] = self._for_node(text, names, link)
+                apply.secrets[id_of(ciphertext)] = self._for_node(ciphertext, names, link)
             except SecretUnreadable as error:
-                apply.withheld_secrets[id_of(text)] = str(error)[-MAX_REASON:]
+                apply.withheld_secrets[id_of(ciphertext)] = str(error)[-MAX_REASON_CHARS:]
 
-    def _for_node(self, text: str, names: Names, link: Link) -> str:
-        domain, place = domain_of(key_name_of(text)), ".".join(names)
+    def _for_node(self, ciphertext: str, names: Names, link: SecretRecipient) -> str:
+        domain, field_path = domain_of(key_name_of(ciphertext)), ".".join(names)
         if not (
             self._state.authority.is_within(link.domain, domain) or domain in self._former_domains
         ):
             raise SecretUnreadable(
-                f"the secret {place} is for the nodes of domain {domain}, and this node lives in {link.domain}: set it "
-                "again there"
+                f"secret {field_path} is encrypted for domain {domain}, but this node is in domain "
+                f"{link.domain}; set the secret again for the node's domain"
             )
-        value = self._value(text, names)
+        value = self._value(ciphertext, names)
         try:
             return encrypted(value, public_key_in(link.encryption_key), names)
         except ValueError as error:
             raise SecretUnreadable(
-                f"the secret {place} cannot be encrypted for this node: its agent has no usable key; see its log"
+                f"cannot encrypt secret {field_path} for this node because its agent has no usable "
+                "encryption key; check the agent's logs"
             ) from error
 
-    def _decrypted(self, text: str, names: Names) -> Json:
-        name = key_name_of(text)
+    def _decrypted(self, ciphertext: str, names: Names) -> Json:
+        name = key_name_of(ciphertext)
         key = self._keys.private(name)
         if key is None:
             raise SecretUnreadable(
-                f"{self._me.id} lacks key {name} for the secret {'.'.join(names)}: let it sync with the controller of "
-                f"{domain_of(name)}; if that has lost the key, set the secret again"
+                f"controller {self._me.id} does not have key {name} to decrypt secret "
+                f"{'.'.join(names)}; sync it with the controller of {domain_of(name)}, or set the "
+                "secret again if that controller has lost the key"
             )
-        return decrypted(text, key, names)
+        return decrypted(ciphertext, key, names)

@@ -1,4 +1,4 @@
-"""The signing keys of controllers: Ed25519 (RFC 8032), in PEM files."""
+"""Controller signing keys: Ed25519 (RFC 8032), stored in PEM files."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ class Ed25519Signer:
 
     @classmethod
     def generate(cls) -> Ed25519Signer:
-        """Returns a new key."""
+        """Generates a new key."""
         return cls(SigningKey.generate())
 
     @classmethod
     def load(cls, path: Path) -> Ed25519Signer:
-        """Reads a PKCS #8 PEM file. Raises `OSError`, `KeyUnreadable`."""
+        """Reads a PKCS #8 PEM file. Raises `OSError` or `KeyUnreadable`."""
         try:
             return cls(read_signing_key(path.read_bytes()))
         except KeyUnreadable as error:
@@ -49,11 +49,11 @@ class Ed25519Signer:
 
     @property
     def pem(self) -> bytes:
-        """The private key as PKCS #8 PEM, not encrypted."""
+        """The private key as unencrypted PKCS #8 PEM."""
         return to_pem(self._key)
 
     def derive_key(self, purpose: bytes) -> bytes:
-        """Returns a secret key of 32 bytes for another purpose than signing (HKDF-SHA256, RFC 5869)."""
+        """Derives a 32-byte secret key for a purpose other than signing (HKDF-SHA256, RFC 5869)."""
         return HKDF(SHA256(), 32, None, purpose).derive(self._key.private_bytes_raw())
 
     def save(self, path: Path) -> None:
@@ -61,5 +61,5 @@ class Ed25519Signer:
         write_durably(path, self.pem, private=True, replace=False)
 
     def sign(self, message: bytes) -> bytes:
-        """Returns the signature of a message, 64 bytes."""
+        """Returns the 64-byte signature of `message`."""
         return self._key.sign(message)

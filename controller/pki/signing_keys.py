@@ -1,14 +1,15 @@
-"""The signing keys of a replica: the one in force, and those that may come into force.
+"""Tracks a replica's active signing key and the candidates to replace it.
 
-The log decides which key is in force; a new key alone changes nothing. A rotation works like this:
+The event log alone determines which key is active. A rotation proceeds as follows:
 
-- The leader shares the next key with its replicas (`controller.pki.key_sharing`).
-- It writes a statement that it continues with the next key. It signs with it from the following commit on.
-- After a crash in between, the log says which key is in force.
-- If a restore loses the statement, the next leader restates it before it writes anything else.
+1. The leader shares the next key with the other replicas (`controller.pki.key_sharing`).
+2. The leader commits a key succession, and signs all subsequent commits with the new key.
 
-An operator can offer a key in the file that `trust.signing_key` names, or beside it with `.next` added to its name.
-These files are only read.
+After a crash between the two steps, the old key remains active. If a restore loses the succession, the next leader
+commits it again before writing anything else.
+
+An operator can supply a key in the `trust.signing_key` file, or at the same path with `.next` appended. The controller
+never modifies these files.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ _log = logging.getLogger(__name__)
 
 
 class SigningKeys:
-    """A `Signer` that changes its key when the log says so.
+    """A `Signer` that switches to whichever key the event log marks as active.
 
-    It begins with the newest key in the store, else with `first`, else with that in `path`. Raises `OSError`,
-    `KeyUnreadable`.
+    The initial key is the newest key in `store`, or else `first`, or else the key at `path`. The constructor raises
+    `OSError` or `KeyUnreadable`.
     """
 
     def __init__(
@@ -38,31 +39,33 @@ class SigningKeys:
     ) -> None:
         self.store = store
         self._path = path
-        #: The keys in the operator's files.
+        #: The keys from `trust.signing_key` and its `.next` file.
         self._named: Ed25519Signer | None = None
         self._beside: Ed25519Signer | None = None
         if store.shared.signing_keys:
             first = store.shared.signing_keys[-1]
         elif first is None:
             if path is None:
-                raise KeyUnreadable(f"is not set, and {store.directory} has no signing key")
+                raise KeyUnreadable(
+                    f"the setting is required because {store.directory} contains no signing key"
+                )
             first = Ed25519Signer.load(path)
-        #: The key in force.
+        #: The active key.
         self.current = first
         self.reload()
 
     @property
     def key_id(self) -> str:
-        """Id of the key in force."""
+        """The ID of the active key."""
         return self.current.key_id
 
     @property
     def public_key(self) -> bytes:
-        """The public key in force, raw."""
+        """The active key's raw public key."""
         return self.current.public_key
 
     def sign(self, message: bytes) -> bytes:
-        """Signs with the key in force."""
+        """Signs `message` with the active key."""
         return self.current.sign(message)
 
     def history(self) -> list[Ed25519Signer]:
@@ -77,7 +80,7 @@ class SigningKeys:
         return stored[ids.index(self.key_id) + 1 :] if self.key_id in ids else ()
 
     def reload(self) -> None:
-        """Reads the operator's files again. Raises `OSError`, `KeyUnreadable`."""
+        """Reloads the operator's key files. Raises `OSError` or `KeyUnreadable`."""
         if self._path is not None:
             paths = (self._path.with_name(f"{self._path.name}.next"), self._path)
             self._beside, self._named = (
@@ -85,19 +88,21 @@ class SigningKeys:
             )
 
     def offered(self, state: FederationState, controller: str) -> Ed25519Signer | None:
-        """Returns a key in the operator's files that was never in force, or None."""
+        """Returns an operator-supplied key that has never been active, or None."""
         shared, keys = self.store.shared, state.keys
         if shared.version and not keys.knows(controller, self.key_id):
-            return None  # The log is not complete, and a file may hold a key that was replaced long ago.
-        # Beside stored keys, the named one is the first, or is granted after a theft: no stolen key may lead to it.
+            # The log is incomplete, so a long-retired key could be mistaken for a new key.
+            return None
+        # Once the store has keys, `trust.signing_key` is either the initial key or a replacement granted after a
+        # compromise. Never rotate to it, because a compromised key must not endorse its replacement.
         for key in filter(None, (self._beside, None if shared.version else self._named)):
-            used = keys.knows(controller, key.key_id) or keys.has_ended(controller, key.key_id)
-            if not (used or key.key_id == self.key_id or shared.has_signed_with(key)):
+            was_used = keys.knows(controller, key.key_id) or keys.has_ended(controller, key.key_id)
+            if not (was_used or key.key_id == self.key_id or shared.has_signed_with(key)):
                 return key
         return None
 
     def follow(self, state: FederationState, origin: Origin, domain: str) -> None:
-        """Changes to another available key if the log says that this one is in force, and the present one is not."""
+        """If the current key is not active according to the event log, switches to an available key that is."""
         if not key_reason(state, origin, domain, self.key_id):
             return
         shared = self.store.shared

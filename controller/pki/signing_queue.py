@@ -1,7 +1,8 @@
-"""Keeps the signatures of a key in a PKCS#11 token away from the event loop and from the journal's decisions.
+"""Runs PKCS#11 signing in a worker thread, so that it blocks neither the event loop nor the journal.
 
-A decision cannot wait. One that needs a signature is dropped, with its drafts, and runs again when the signature is
-made. So nothing is signed for a caller who is refused, and nothing is written if the signature fails.
+Journal decisions are synchronous. A decision that needs a signature is aborted, its draft events are discarded, and it
+runs again once the signature is ready. As a result, nothing is signed for a rejected caller, and nothing is written if
+signing fails.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from typing import Any, TypeVar
 from federation.writes.proposal import Proposal
 from souverix.trust.errors import KeyUnavailable
 
-#: Most calls that wait for a signature. At 50 ms for each, the last one is served within `MAX_WAIT_S`.
+#: Maximum number of queued signing requests. At 50 ms each, the last request completes within `MAX_WAIT_S`.
 MAX_WAITING = 128
 
-#: Longest wait for a signature, in seconds. Callers get the reason before their own deadline.
+#: Signing timeout. Short enough for callers to receive the error before their own deadline.
 MAX_WAIT_S = 8.0
 
-#: How often a decision runs. It needs at most two signatures, and new ones if a rotation comes in between.
+#: Maximum number of runs per decision. A decision needs up to two signatures, and more if the CA rotates meanwhile.
 MAX_RUNS = 5
 
 T = TypeVar("T")
@@ -28,22 +29,22 @@ R = TypeVar("R")
 
 
 class _SignatureNeeded(Exception):
-    """Ends a run of a decision. Its arguments are the function that signs, and the arguments of that."""
+    """Aborts one run of a decision. `args` contains the signing function followed by its arguments."""
 
 
 class SigningQueue:
-    """The queue of one replica. Its thread begins with the first signature."""
+    """A replica's PKCS#11 signing queue. The worker thread starts on first use."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "pkcs11")
         self._waiting = 0
-        #: Why a signature has failed, until a test of the key clears it.
+        #: The last signing error. Cleared by a successful key test.
         self.problem = ""
-        #: While a decision runs: the calls that were made for it, with their results.
+        #: The completed (call, result) pairs for the running decision, or None outside a decision.
         self._made: list[tuple[object, Any]] | None = None
 
     async def run(self, sign: Callable[..., T], *arguments: object) -> T:
-        """Calls a function that signs, in the thread. Raises its errors, and `KeyUnavailable`."""
+        """Calls a signing function in the worker thread. Raises `KeyUnavailable` or the function's own errors."""
         try:
             return await self._in_thread(sign, *arguments)
         except KeyUnavailable as error:
@@ -52,14 +53,16 @@ class SigningQueue:
 
     async def _in_thread(self, sign: Callable[..., T], *arguments: object) -> T:
         if self._waiting >= MAX_WAITING:
-            raise KeyUnavailable(f"the PKCS#11 token is too slow: {MAX_WAITING} calls wait for it")
+            raise KeyUnavailable(
+                f"the PKCS#11 token is too slow: {MAX_WAITING} signing requests are already queued"
+            )
         self._waiting += 1
         try:
             async with asyncio.timeout(MAX_WAIT_S):
                 return await asyncio.wrap_future(self._thread.submit(sign, *arguments))
         except TimeoutError:
             raise KeyUnavailable(
-                f"the PKCS#11 token is too slow: it has not signed within {MAX_WAIT_S:g} s"
+                f"the PKCS#11 token is too slow: signing timed out after {MAX_WAIT_S:g} s"
             ) from None
         finally:
             self._waiting -= 1
@@ -69,11 +72,11 @@ class SigningQueue:
         submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
         decide: Callable[[Proposal], T],
     ) -> R:
-        """Submits a decision that calls `result_of`. Raises `KeyUnavailable`, and what `submit` raises."""
-        made: list[tuple[object, Any]] = []
+        """Submits a decision that calls `get_signature`. Raises `KeyUnavailable` or any error from `submit`."""
+        completed_calls: list[tuple[object, Any]] = []
 
         def with_signatures(proposal: Proposal) -> T:
-            self._made = made
+            self._made = completed_calls
             try:
                 return decide(proposal)
             finally:
@@ -84,16 +87,22 @@ class SigningQueue:
                 return await submit(with_signatures)
             except _SignatureNeeded as needed:
                 call = needed.args
-            made.append((call, await self.run(*call)))
-        raise KeyUnavailable("the request has changed each time while the PKCS#11 token signed it")
+            completed_calls.append((call, await self.run(*call)))
+        raise KeyUnavailable(
+            "the data to be signed kept changing while the PKCS#11 token was signing it"
+        )
 
     def result_of(self, sign: Callable[..., T], *arguments: object) -> T:
-        """In a decision: returns the result of a function that signs. Each run must pass equal arguments.
+        """Returns a signing function's result from inside a decision. Every run must pass equal arguments.
 
-        Raises `_SignatureNeeded`, which `submit` catches, and `RuntimeError` outside of `submit`.
+        Raises:
+            _SignatureNeeded: If the result is not ready yet. `submit` catches this.
+            RuntimeError: If called outside `submit`.
         """
         if self._made is None:
-            raise RuntimeError("a decision that signs must be submitted by Issuer.submit")
+            raise RuntimeError(
+                "a decision that needs a signature must be submitted through Issuer.submit"
+            )
         results: list[T] = [result for call, result in self._made if call == (sign, *arguments)]
         if not results:
             raise _SignatureNeeded(sign, *arguments)

@@ -1,1 +1,1 @@
-"""What every call passes: listeners, checks of requests, paging, watches and writes."""
+"""Shared RPC infrastructure: listeners, request validation, pagination, watches and writes."""

@@ -1,4 +1,4 @@
-"""Audits calls that write no fact: reads of what may be confidential, and changes outside the log."""
+"""Audits RPCs that write no events themselves: reads of sensitive data, and changes outside the event log."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.replica import Replica
 
-#: For how long one entry stands for a caller's reads of a resource, in seconds. Pages and watches read again and again.
-REPEAT_S = 300.0
+#: Repeated reads of a resource by the same caller within this window share one audit entry. Console pages and watches
+#: reread frequently.
+DEDUP_WINDOW_S = 300.0
 
-#: Reads that are remembered for this. Beyond it, a repeat gets another entry.
-MAX_REMEMBERED = 4096
+#: Capacity of the deduplication cache. Overflow only causes additional audit entries.
+MAX_DEDUP_ENTRIES = 4096
 
 _log = logging.getLogger(__name__)
 
@@ -27,9 +28,9 @@ _log = logging.getLogger(__name__)
 async def audit_call(
     replica: Replica, caller: Caller, request: Message, *, domain: str = "", **fields: Any
 ) -> None:
-    """Commits the entry of a call in `domain`, by default the controller's own. `fields` are those of `AuditRecord`.
+    """Commits an audit entry for an RPC to `domain`, which defaults to the controller's domain.
 
-    Raises `LogError` and journal errors, as on a standby.
+    `fields` sets additional `AuditRecord` fields. Raises `LogError`, or `JournalError`, for example on a standby.
     """
     record = caller.audit_record(method_for_request(request), request, **fields)
     domain = domain or replica.config.controller.domain
@@ -37,15 +38,17 @@ async def audit_call(
 
 
 async def audit_or_log(replica: Replica, caller: Caller, request: Message, **fields: Any) -> bool:
-    """Like `audit_call`, for a call that people need when the log takes no writes, as with a full disk. Then it logs an
-    error and returns False. Raises `JournalClosed` on a standby.
+    """Like `audit_call`, but logs an error and returns False if the entry cannot be committed.
+
+    Use this for RPCs that must keep working while the event log is not writable, for example on a full disk. Raises
+    `JournalClosed` on a standby.
     """
     replica.journal()
     try:
         await audit_call(replica, caller, request, **fields)
     except (JournalError, LogError) as error:
         _log.error(
-            "failed to audit a call",
+            "failed to audit an RPC",
             extra={
                 "method": method_for_request(request),
                 "resource": fields["resource"],
@@ -58,7 +61,7 @@ async def audit_or_log(replica: Replica, caller: Caller, request: Message, **fie
 
 
 class ReadAudit:
-    """Audits the reads of one service, before their data is sent."""
+    """Audits a service's reads before the data is sent."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -67,12 +70,23 @@ class ReadAudit:
     async def note(
         self, caller: Caller, request: Message, verb: str, domain: str, resource: str
     ) -> None:
-        """Audits a read, unless it is a repeat. Raises `JournalClosed` on a standby, which names the leader."""
-        read = (caller.principal, caller.issued_by, caller.justification, domain, resource)
-        if time.monotonic() < self._until_s.get(read, 0.0):
+        """Audits a read, unless the same read was audited recently.
+
+        Args:
+            caller: The reader.
+            request: The request, which identifies the method.
+            verb: The verb for the audit entry, such as "download".
+            domain: The domain in which to record the entry. Empty for the controller's domain.
+            resource: The name of the resource being read.
+
+        Raises:
+            JournalClosed: On a standby. The resulting status redirects the client to the leader.
+        """
+        read_key = (caller.principal, caller.issued_by, caller.justification, domain, resource)
+        if time.monotonic() < self._until_s.get(read_key, 0.0):
             return
         fields = {"verb": verb, "domain": domain, "resource": resource}
         if await audit_or_log(self._replica, caller, request, **fields):
-            if len(self._until_s) >= MAX_REMEMBERED:
+            if len(self._until_s) >= MAX_DEDUP_ENTRIES:
                 self._until_s.clear()
-            self._until_s[read] = time.monotonic() + REPEAT_S
+            self._until_s[read_key] = time.monotonic() + DEDUP_WINDOW_S

@@ -1,4 +1,4 @@
-"""Downloads of blobs: values that are too large for an event, such as package lists."""
+"""Serves blob downloads. Blobs are values that are too large for an event, such as package lists."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from souverix.v1 import node_pb2, observation_pb2
 
 
 class BlobDownloads(Part):
-    """The blobs that one controller holds."""
+    """Handles downloads from this controller's blob store."""
 
     def __init__(self, replica: Replica, blobs: BlobStore) -> None:
         super().__init__(replica)
@@ -36,102 +36,110 @@ class BlobDownloads(Part):
     async def download_blob(
         self, request: node_pb2.DownloadBlobRequest, caller: Caller
     ) -> AsyncIterator[node_pb2.DownloadBlobResponse]:
-        """Yields a blob in pieces.
+        """Streams a blob in chunks.
 
-        Raises `NotFound` or `ContentNotCopied` if it is not here, and `InvalidField` if the offset is beyond its end.
+        Raises `NotFound` or `ContentNotCopied` if the blob is unavailable, and `InvalidField` if the offset is past its
+        end.
         """
         check_digest(request.digest, "digest")
         check_reader(self._replica, caller, BLOBS)
-        sees = self._replica.authorizer.sees(caller)
-        domain, reference, is_available = await self._find(request.digest, sees)
+        can_read = self._replica.authorizer.sees(caller)
+        domain, reference, is_available = await self._find(request.digest, can_read)
         if not is_available:
             raise self._not_found(request.digest, domain)
         chunks = chunk_digests(reference) if reference is not None else [request.digest]
         size = reference.size_bytes if reference is not None else 0
         if reference is not None and request.offset > size:
-            raise InvalidField("offset", f"{request.offset} is beyond the value's {size} bytes")
+            raise InvalidField("offset", f"{request.offset} exceeds the blob size of {size} bytes")
         position = 0
-        sent = False
+        has_sent = False
         for digest in chunks:
             try:
                 data = await self._blobs.get(digest)
             except ChunkMissing as error:
                 raise self._not_found(request.digest, domain) from error
-            if not sent:
+            if not has_sent:
                 await self._reads.note(
                     caller, request, "download", domain, f"blobs/{request.digest}"
                 )
-            piece = data[max(0, request.offset - position) :]
-            if piece or not sent:
-                sent = True
+            chunk = data[max(0, request.offset - position) :]
+            if chunk or not has_sent:
+                has_sent = True
                 yield node_pb2.DownloadBlobResponse(
-                    offset=position + len(data) - len(piece),
-                    data=piece,
+                    offset=position + len(data) - len(chunk),
+                    data=chunk,
                     size_bytes=size or len(data),
                 )
             position += len(data)
 
     async def _find(
-        self, digest: str, sees: DomainVisibility
+        self, digest: str, can_read: DomainVisibility
     ) -> tuple[str, observation_pb2.BlobRef | None, bool]:
-        """Returns the domain and the reference of an inventory that names a blob, and whether the caller may have the
-        blob. Without such an inventory, the blob can only be a single chunk.
+        """Looks up a blob and returns (referencing domain, reference, whether the caller can download it).
+
+        The reference comes from a node inventory. A blob that no inventory references can only be a single chunk.
         """
         referring_domain = ""
-        for domain, reference in _references_to(self._state, digest, sees):
+        for domain, reference in _find_references(self._state, digest, can_read):
             if not await self._blobs.missing_for_owners(
-                ContentClaim(domain, d) for d in chunk_digests(reference)
+                ContentClaim(domain, chunk) for chunk in chunk_digests(reference)
             ):
                 return domain, reference, True
             referring_domain = domain
         reporters = await self._blobs.owners.reported.of(digest)
         uploaders = await self._blobs.owners.uploaded.of(digest)
         # Content that no domain has reported belongs to the controller's own domain.
-        return referring_domain, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
+        return (
+            referring_domain,
+            None,
+            any(map(can_read, (reporters or {self._own_domain}) | uploaders)),
+        )
 
     def _not_found(self, digest: str, domain: str) -> NotFound | ContentNotCopied:
-        """Returns the error for an unavailable blob. `domain` is that of a visible inventory that names it, if any."""
+        """Builds the error for an unavailable blob. `domain` is a visible domain that references it, if any."""
         if restricted_by := restricting_domain(self._state, BLOBS, domain, self._own_domain):
             return NotFound(
-                f"{digest} is kept in {restricted_by} by its data policy; ask the controller of {restricted_by}",
+                f"blob {digest} is restricted to domain {restricted_by} by a data policy; download it "
+                "from that domain's controller",
                 digest=digest,
                 domain=restricted_by,
             )
-        if why := incomplete_reason(self._blobs.additions):
-            return ContentNotCopied(digest, why)
+        if reason := incomplete_reason(self._blobs.additions):
+            return ContentNotCopied(digest, reason)
         return NotFound(
-            f"{digest} is not held here for a domain that you may read, or not whole; ask the controller of the node "
-            "that reported it",
+            f"this controller has no complete copy of blob {digest} in any domain that you can read; "
+            "download it from the controller of the node that reported it",
             digest=digest,
         )
 
 
 def check_digest(digest: str, field: str) -> None:
-    """Raises `InvalidWrite`, which names the field."""
+    """Raises `InvalidField` for `field` unless `digest` is a well-formed SHA-256 digest."""
     if not DIGEST_PATTERN.fullmatch(digest):
         raise InvalidField(
-            field, f"{digest[:80]!r} is not of the form sha256: and 64 hexadecimal digits"
+            field,
+            f"{digest[:80]!r} is not a valid digest; expected sha256: followed by 64 hexadecimal digits",
         )
 
 
-def _references_to(
-    state: FederationState, digest: str, sees: DomainVisibility
+def _find_references(
+    state: FederationState, digest: str, can_read: DomainVisibility
 ) -> list[tuple[str, observation_pb2.BlobRef]]:
-    """Returns the references that list the chunks of a blob: at most one of each domain that the caller sees."""
-    wanted, sees = digest.encode(), cache(sees)
+    """Returns the inventory references that list a blob's chunks, at most one per visible domain."""
+    digest_bytes, can_read = digest.encode(), cache(can_read)
     scan = StateScan(state)
     references: dict[str, observation_pb2.BlobRef] = {}
     for domain, subject in state.subjects_everywhere("nodes"):
         if (
             domain in references
-            or not sees(domain)
+            or not can_read(domain)
             or not may_have_flags(state, domain, subject, HAS_BLOBS)
         ):
             continue
         for write in scan.siblings(Key(domain, subject, INVENTORY)):
             # The digest appears literally in the event, so only events that contain it need decoding.
-            if wanted in write.raw:
+            if digest_bytes in write.raw:
                 references.update(
-                    (domain, each) for each in write.body().blobs if each.digest == digest
+                    (domain, blob) for blob in write.body().blobs if blob.digest == digest
                 )
     return list(references.items())

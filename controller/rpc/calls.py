@@ -1,4 +1,4 @@
-"""The path that all gRPC calls share: callers, permissions, the status of exceptions, and the audit of refusals."""
+"""The gRPC interceptor: authentication, authorization, error mapping, and auditing of rejected requests."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.replica import Replica
 from controller.rpc.current_reads import CurrentReads
-from controller.rpc.request_fields import check_known, check_times, names_to_ids
+from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
 from controller.scheduling.time_slices import CALLS
 from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
@@ -46,42 +46,43 @@ from souverix.v1 import audit_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Metadata key that names the caller. It is trusted only on loopback without TLS; with TLS, the certificate
-#: names the caller.
+#: Metadata key for the caller's principal. Trusted only on loopback without TLS. With TLS, the certificate or token
+#: identifies the caller.
 PRINCIPAL_METADATA = "souverix-principal"
 
-#: Metadata keys for the audit log: the caller's reason, percent-encoded, and what its program declares itself to be.
+#: Metadata keys for the audit log: the caller's percent-encoded justification, and its self-reported client type.
 REASON_METADATA = "souverix-reason"
 CLIENT_METADATA = "souverix-client"
 
 ANONYMOUS = "user:anonymous"
 
-#: Refusals written to the audit log per second, and the burst allowed. The limit keeps a hostile or broken
-#: caller from filling the log. The next entry counts the refusals that were left out.
-REFUSALS_PER_S = 5.0
-REFUSALS_BURST = 20
+#: Rate limit and burst for auditing rejected requests, so that a malicious or broken client cannot fill the log. The
+#: next audit entry records how many rejections were suppressed.
+REJECTIONS_PER_S = 5.0
+REJECTIONS_BURST = 20
 
-#: Maximum length of a refusal's text, in characters: the text may quote what the caller sent.
+#: Maximum length of the message and resource in an audit entry, both of which may quote caller input.
 MAX_TEXT_LENGTH = 1024
 
 
-def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
-    """Returns the caller. Raises `ServiceError` if the principal is malformed."""
+def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
+    """Builds the `Caller` for an RPC. Raises `ServiceError` for a malformed principal or a token sent without TLS."""
     headers = context.invocation_metadata() or ()
     metadata, identity = dict(headers), current_identity()
     principal, issued_by = ANONYMOUS, ""
     groups: tuple[str, ...] = ()
     if identity is not None:
         principal, issued_by, groups = identity.principal, identity.domain, identity.groups
-    # On a secured connection only a certificate or token names the caller.
+    # Over TLS, only a certificate or token can identify the caller.
     elif not uses_tls(context):
         if AUTHORIZATION in metadata:
             raise ServiceError(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "TOKEN_NOT_ACCEPTED",
-                "a token was sent without TLS and may be compromised; get a new one, and send tokens only over TLS",
+                "the token was sent without TLS and may be compromised; obtain a new token and send "
+                "it only over TLS",
             )
-        principal = _claimed_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
+        principal = _parse_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
     reason, client = metadata.get(REASON_METADATA), metadata.get(CLIENT_METADATA)
     return Caller(
         principal,
@@ -95,23 +96,22 @@ def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
     )
 
 
-def _claimed_principal(claimed: str | bytes) -> str:
-    """Returns the principal that a caller states on a connection without TLS. Raises `ServiceError`."""
+def _parse_principal(claimed: str | bytes) -> str:
+    """Validates the principal that a caller claims on a plaintext connection. Raises `ServiceError`."""
     text = claimed.decode(errors="replace") if isinstance(claimed, bytes) else claimed
     if not is_principal(text):
         raise ServiceError(
             grpc.StatusCode.UNAUTHENTICATED,
             "PRINCIPAL_MALFORMED",
-            f"metadata {PRINCIPAL_METADATA} is not a principal such as user:alice",
+            f"invalid {PRINCIPAL_METADATA} metadata: expected a principal such as user:alice",
         )
     return text
 
 
-#: An error that is a decision against the caller. Other service errors describe the controller: its load,
-#: its links, its log.
-Refusal = FederationError | ServiceError | BundleRefused
+#: An error caused by the request or its caller, as opposed to the controller's load, links or event log.
+RequestRejection = FederationError | ServiceError | BundleRefused
 
-_REFUSAL_CODES = (
+_REJECTION_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.PERMISSION_DENIED,
     grpc.StatusCode.FAILED_PRECONDITION,
@@ -119,14 +119,14 @@ _REFUSAL_CODES = (
 )
 
 
-def refusal_in(error: Exception) -> Refusal | None:
-    """Returns the error if it is a decision against the caller, otherwise None."""
+def as_rejection(error: Exception) -> RequestRejection | None:
+    """Returns `error` if it was caused by the request or its caller, and None otherwise."""
     if isinstance(error, (FederationError, BundleRefused)):
         return error
-    return error if isinstance(error, ServiceError) and error.code in _REFUSAL_CODES else None
+    return error if isinstance(error, ServiceError) and error.code in _REJECTION_CODES else None
 
 
-def _audits_every_refusal(method: str) -> bool:
+def _audits_every_rejection(method: str) -> bool:
     """Returns False for reads and sessions, which are audited only if authentication or authorization fails."""
     return not (
         method in READ_METHODS or method.startswith(OPEN_SERVICES) or method.endswith("/Connect")
@@ -136,47 +136,47 @@ def _audits_every_refusal(method: str) -> bool:
 _DENIAL_CODES = (code_pb2.PERMISSION_DENIED, code_pb2.FAILED_PRECONDITION, code_pb2.UNAUTHENTICATED)
 
 
-class _Malformed:
-    """Replaces a request that could not be parsed, so that it is refused in the same place as other requests."""
+class _MalformedRequest:
+    """Placeholder for an unparsable request, so that it is rejected on the same code path as other invalid requests."""
 
 
-def _lenient(deserialize: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+def _defer_parse_errors(deserialize: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
     def parse(data: bytes) -> Any:
         try:
             return deserialize(data)
         except DecodeError:
-            return _Malformed()
+            return _MalformedRequest()
 
     return parse
 
 
-def _check_parsed(request: Any) -> None:
-    """Refuses unparsable requests, unknown fields and invalid times. Replaces resource names by plain ids."""
-    if isinstance(request, _Malformed):
-        raise _malformed()
+def _validate_request(request: Any) -> None:
+    """Rejects unparsable requests, unknown fields and invalid times, and converts resource names to plain IDs."""
+    if isinstance(request, _MalformedRequest):
+        raise _malformed_request_error()
     if isinstance(request, Message):
-        check_known(request)
+        reject_unknown_fields(request)
         check_times(request)
         names_to_ids(request)
 
 
-def _malformed() -> ServiceError:
+def _malformed_request_error() -> ServiceError:
     return ServiceError(
         grpc.StatusCode.INVALID_ARGUMENT,
         "MALFORMED",
-        "the request is not a message of this method; is the client of another version?",
+        "failed to parse the request message; check that the client version is compatible with the controller",
     )
 
 
 class MalformedFrame(DecodeError):
-    """A frame in a caller's stream is not a message of the method: the caller's fault, not ours."""
+    """A message in a client stream could not be parsed. Reported as a client error."""
 
 
-async def _parsed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    """Yields the requests of a caller's stream. Raises `MalformedFrame`."""
+async def _validate_stream(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    """Yields the messages of a client stream. Raises `MalformedFrame` for an unparsable message."""
     async for request in requests:
-        if isinstance(request, _Malformed):
-            raise MalformedFrame("a frame is not a message of this method")
+        if isinstance(request, _MalformedRequest):
+            raise MalformedFrame("failed to parse a stream message")
         yield request
 
 
@@ -187,11 +187,11 @@ class Authenticator(Protocol):
         """Returns the verified identity of the caller. Raises `ClientRejected`."""
 
     def track(self, identity: Any, /) -> AbstractAsyncContextManager[None]:
-        """Keeps the call active during the block. Raises `ClientRejected` once the certificate or token is invalid."""
+        """Tracks the RPC during the block. Raises `ClientRejected` if the certificate or token becomes invalid."""
 
 
-#: The name of what a request creates, by the field with its id.
-_CREATED = {
+#: Name templates for the resource that a request creates, keyed by the request's ID field.
+_RESOURCE_NAME_TEMPLATES = {
     "node_id": "nodes/{id}",
     "domain_id": "domains/{id}",
     "policy_id": "domains/{domain}/policies/{id}",
@@ -201,28 +201,32 @@ _CREATED = {
 }
 
 
-def _resource_of(request: Any, own_domain: str) -> str:
-    """Returns the resource that a request names, or an empty string."""
+def _target_resource(request: Any, own_domain: str) -> str:
+    """Returns the name of the resource that a request acts on, or an empty string."""
     if not isinstance(request, Message):
         return ""
-    for field, name in _CREATED.items():
+    for field, name in _RESOURCE_NAME_TEMPLATES.items():
         if id := getattr(request, field, ""):
             return name.format(domain=getattr(request, "domain", "") or own_domain, id=id)
     if request.DESCRIPTOR.name.startswith("Update"):
         request = updated_resource(request)
     names = (getattr(request, field, "") for field in ("name", "node"))
-    return next((each for each in names if isinstance(each, str) and each), "")
+    return next((value for value in names if isinstance(value, str) and value), "")
 
 
-def kind_of_call(request_streaming: bool, response_streaming: bool) -> str:
-    """Returns gRPC's name for a kind of call, such as "unary_stream"."""
+def rpc_type_name(request_streaming: bool, response_streaming: bool) -> str:
+    """Returns gRPC's name for an RPC type, such as "unary_stream"."""
     return "_".join(
-        "stream" if each else "unary" for each in (request_streaming, response_streaming)
+        "stream" if is_streaming else "unary"
+        for is_streaming in (request_streaming, response_streaming)
     )
 
 
-def _is_preview(caller: Caller, error: Refusal, request: Any) -> bool:
-    """Tells whether the console has only shown a form. As with reads, missing rights are audited all the same."""
+def _is_preview(caller: Caller, error: RequestRejection, request: Any) -> bool:
+    """Returns whether the rejection is for a console form preview, which is not audited.
+
+    As with reads, authentication and authorization failures are still audited.
+    """
     return (
         caller.client == "console"
         and getattr(request, "validate_only", False)
@@ -232,27 +236,39 @@ def _is_preview(caller: Caller, error: Refusal, request: Any) -> bool:
     )
 
 
-class RefusalAudit:
-    """Writes refused calls to the audit log, at a limited rate."""
+class RejectionAudit:
+    """Writes rejected requests to the audit log, with rate limiting."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
-        self._rate = TokenBucket(REFUSALS_PER_S, REFUSALS_BURST, time.monotonic())
+        self._rate = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, time.monotonic())
         self._suppressed = 0
 
-    async def note(self, method: str, caller: Caller, error: Refusal, request: Any = None) -> None:
-        """Records a refusal and the resource that the request named. Never raises."""
+    async def note(
+        self, method: str, caller: Caller, error: RequestRejection, request: Any = None
+    ) -> None:
+        """Audits a rejected request on a best-effort basis. Never raises.
+
+        Args:
+            method: The full gRPC method name.
+            caller: The rejected caller.
+            error: The rejection, which supplies the outcome, reason and domain.
+            request: The request, if available, which supplies the resource name.
+        """
         if not self.replica.is_leader or _is_preview(caller, error, request):
             return
         if not self._rate.take(time.monotonic()):
             self._suppressed += 1
             return
         status = error_to_status(error)
-        denied = status.code in _DENIAL_CODES
+        is_denied = status.code in _DENIAL_CODES
         metadata: Mapping[str, str] = getattr(error, "metadata", {})
         own_domain = self.replica.config.controller.domain
-        subject, named = metadata.get("subject", ""), _resource_of(request, own_domain)
-        resource = named if named.endswith(subject) else subject
+        subject, requested_resource = (
+            metadata.get("subject", ""),
+            _target_resource(request, own_domain),
+        )
+        resource = requested_resource if requested_resource.endswith(subject) else subject
         record = caller.audit_record(
             method,
             request,
@@ -262,31 +278,33 @@ class RefusalAudit:
             suppressed_count=self._suppressed,
         )
         record.outcome = (
-            audit_pb2.AUDIT_OUTCOME_DENIED if denied else audit_pb2.AUDIT_OUTCOME_REJECTED
+            audit_pb2.AUDIT_OUTCOME_DENIED if is_denied else audit_pb2.AUDIT_OUTCOME_REJECTED
         )
         self._suppressed = 0
         hidden_domain = error.hidden_domain if isinstance(error, AccessDenied) else ""
         domain = hidden_domain or metadata.get("domain") or own_domain
         try:
-            await self.replica.journal().submit(lambda p: write_audit(p, record, domain=domain))
+            await self.replica.journal().submit(
+                lambda proposal: write_audit(proposal, record, domain=domain)
+            )
         except (JournalError, LogError, FederationError):
             self._suppressed += record.suppressed_count + 1
 
 
-async def _answer(
-    inner: Any,
+async def _stream_responses(
+    handler: Any,
     request: Any,
     context: grpc.aio.ServicerContext[Any, Any],
     permission: PermissionCheck,
 ) -> None:
-    """Answers a call with a stream of responses."""
+    """Runs a server-streaming handler, rechecking the caller's permission before every response."""
     permission.renew()
-    argument = _parsed(request) if isinstance(request, AsyncIterator) else request
-    responses = inner(argument, context)
+    argument = _validate_stream(request) if isinstance(request, AsyncIterator) else request
+    responses = handler(argument, context)
     if not isinstance(responses, AsyncGenerator):
         await responses  # The handler writes to the context itself, as the health service does.
         return
-    # Close the generator when the call ends; otherwise it would keep its resources.
+    # Close the generator when the RPC ends, so that it releases its resources.
     async with contextlib.aclosing(responses):
         async for response in responses:
             permission.renew()
@@ -294,7 +312,7 @@ async def _answer(
 
 
 class PermissionCheck:
-    """Checks one call's permission. `authorizer` is None if roles are not enforced."""
+    """Authorizes one RPC throughout its lifetime. `authorizer` is None if RBAC is disabled."""
 
     def __init__(
         self,
@@ -310,23 +328,23 @@ class PermissionCheck:
         self._version = -1
 
     def renew(self) -> None:
-        """Checks the permission, and again whenever permissions have changed. Raises `AccessDenied`."""
+        """Authorizes the RPC, unless permissions are unchanged since the last check. Raises `AccessDenied`."""
         if self._authorizer is None or self._version == self._authorizer.version:
             return
-        self._authorizer.admit(self._method, self._request, caller_of(self._context))
+        self._authorizer.admit(self._method, self._request, get_caller(self._context))
         self._version = self._authorizer.version
 
     def sees(self, domain: str) -> bool:
         """Returns whether the caller may read a domain's data."""
-        return self._authorizer is None or self._authorizer.sees(caller_of(self._context))(domain)
+        return self._authorizer is None or self._authorizer.sees(get_caller(self._context))(domain)
 
 
 class CallInterceptor(grpc.aio.ServerInterceptor):
-    """Identifies callers, turns exceptions into a status, and audits refused changes and refused callers."""
+    """Authenticates and authorizes callers, converts exceptions to statuses, and audits rejected requests."""
 
     def __init__(
         self,
-        audit: RefusalAudit,
+        audit: RejectionAudit,
         telemetry: Telemetry = OFF,
         authenticator: Authenticator | None = None,
         *,
@@ -334,14 +352,14 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         reads: CurrentReads | None = None,
     ) -> None:
         self._audit = audit
-        #: None: callers are not told how old answers are.
+        #: If None, responses carry no staleness metadata.
         self._reads = reads
-        #: None: roles are not enforced.
+        #: None if RBAC is disabled.
         self._authorizer = authorizer
         #: None without TLS.
         self._authenticator = authenticator
         self._telemetry = CallTelemetry(telemetry)
-        #: Wrapped handlers by method; a wrapper is the same for every call.
+        #: Cache of wrapped handlers, by method name.
         self._wrapped: dict[str, Any] = {}
 
     async def intercept_service(
@@ -349,7 +367,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Returns the wrapped handler of a call's method, or None for an unknown method."""
+        """Returns the wrapped handler for an RPC, or None if the method is unknown."""
         method = handler_call_details.method
         wrapped = self._wrapped.get(method)
         if wrapped is None:
@@ -360,59 +378,59 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         return wrapped
 
     def _wrap(self, method: str, handler: Any) -> Any:
-        kind = kind_of_call(handler.request_streaming, handler.response_streaming)
+        kind = rpc_type_name(handler.request_streaming, handler.response_streaming)
         wrap = self._stream if handler.response_streaming else self._unary
         call = wrap(method, getattr(handler, kind))
         return getattr(grpc, f"{kind}_rpc_method_handler")(
             self._telemetry.recorded(method, call, spanned=kind != "stream_stream"),
-            request_deserializer=_lenient(handler.request_deserializer),
+            request_deserializer=_defer_parse_errors(handler.request_deserializer),
             response_serializer=handler.response_serializer,
         )
 
-    def _unary(self, method: str, inner: Any) -> Any:
+    def _unary(self, method: str, handler: Any) -> Any:
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
             CALLS.count += 1
             with identity_scope():
                 try:
                     if method == PRESENT_GRANT:
-                        _check_parsed(request)
-                        return await inner(request, context)
+                        _validate_request(request)
+                        return await handler(request, context)
                     identity = self._authenticate(context)
-                    _check_parsed(request)
+                    _validate_request(request)
                     permission = PermissionCheck(self._authorizer, method, request, context)
                     permission.renew()
                     if self._reads is not None:
                         await self._reads.begin(method, request, context, permission.sees)
                     if not isinstance(request, AsyncIterator):
-                        return await inner(request, context)
+                        return await handler(request, context)
                     async with self._track(identity):
-                        return await inner(_parsed(request), context)
+                        return await handler(_validate_stream(request), context)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
                     await self._refuse(method, request, context, error)
 
         return call
 
-    def _stream(self, method: str, inner: Any) -> Any:
+    def _stream(self, method: str, handler: Any) -> Any:
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             with identity_scope():
                 try:
                     async with self._track(self._authenticate(context)):
-                        _check_parsed(request)
+                        _validate_request(request)
                         permission = PermissionCheck(self._authorizer, method, request, context)
                         permission.renew()
                         if self._reads is None:
-                            await _answer(inner, request, context, permission)
+                            await _stream_responses(handler, request, context, permission)
                             return
                         async with self._reads.while_fresh(method):
                             await self._reads.begin(method, request, context, permission.sees)
-                            await _answer(inner, request, context, permission)
+                            await _stream_responses(handler, request, context, permission)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
                     await self._refuse(method, request, context, error)
 
         return call
 
     def _authenticate(self, context: Any) -> VerifiedIdentity | None:
-        """Identifies the caller, also for a refusal that may follow. Raises `ClientRejected`."""
+        """Authenticates the caller. Raises `ClientRejected`, after recording any known identity for the audit log."""
         if self._authenticator is None:
             return None
         try:
@@ -437,9 +455,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         error: Exception,
     ) -> None:
         if isinstance(error, (grpc.aio.AbortError, grpc.aio.InternalError)):
-            raise error  # Already refused, or the caller disconnected before it got the response.
+            raise error  # The RPC was already aborted, or the client disconnected.
         if isinstance(error, MalformedFrame):
-            error = _malformed()
+            error = _malformed_request_error()
         if isinstance(error, NotImplementedError):
             error = ServiceError(
                 grpc.StatusCode.UNIMPLEMENTED,
@@ -451,12 +469,11 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
         if error_to_status(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)
-        refusal = refusal_in(error)
+        refusal = as_rejection(error)
         if refusal is not None and (
-            _audits_every_refusal(method) or isinstance(refusal, (ClientRejected, AccessDenied))
+            _audits_every_rejection(method) or isinstance(refusal, (ClientRejected, AccessDenied))
         ):
-            # The request may be refused before its caller is identified, and the principal may be malformed
-            # too.
+            # The request may have been rejected before authentication, so the principal may be malformed too.
             with contextlib.suppress(ServiceError):
-                await self._audit.note(method, caller_of(context), refusal, request)
+                await self._audit.note(method, get_caller(context), refusal, request)
         await abort(context, error)

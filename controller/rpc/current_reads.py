@@ -1,6 +1,6 @@
-"""Tells callers how old an answer is, and lets them demand current answers.
+"""Reports how stale a response is, and lets callers require up-to-date reads.
 
-This uses metadata, because it applies to all methods and many responses have no field for their age.
+Both use gRPC metadata, because they apply to every method and many responses have no field for staleness.
 """
 
 from __future__ import annotations
@@ -32,44 +32,45 @@ from controller.rpc.scopes import asks_for_past
 from federation.state.state import FederationState
 from souverix.v1 import domain_pb2
 
-#: Metadata key with which a caller demands a current answer. The only value is "current".
-DEMAND_METADATA = "souverix-read"
+#: Request metadata key that requires an up-to-date read. The only valid value is "current".
+READ_MODE_METADATA = "souverix-read"
 CURRENT = "current"
 
-#: Metadata key for the time up to which the requested data is known here, in RFC 3339. Sent only if newer
-#: data may exist.
+#: Response metadata key for the time, in RFC 3339, as of which the data is complete. Sent only if the response may be
+#: stale.
 AS_OF_METADATA = "souverix-as-of"
 
-#: Metadata key for the reason why newer data may exist, beside `AS_OF_METADATA`.
+#: Response metadata key for the cause of the staleness. Sent with `AS_OF_METADATA`.
 CAUSE_METADATA = "souverix-as-of-cause"
 
-#: Metadata key for an abbreviated list of the unreachable domains that the caller may read, beside `AS_OF_METADATA`.
+#: Response metadata key for an abbreviated list of the unreachable domains that the caller may read. Sent with
+#: `AS_OF_METADATA`.
 DOMAINS_METADATA = "souverix-as-of-domains"
 
 
-class Cause(StrEnum):
-    """Why an answer may be old."""
+class StalenessCause(StrEnum):
+    """The reason why a response may be stale."""
 
     #: The replica cannot reach its log.
     LOG = "log"
     #: A link to another controller is down.
     LINK = "link"
-    #: Links to other controllers are closed until the next sync, as configured.
+    #: The links to other controllers are closed until the next scheduled sync.
     SCHEDULE = "schedule"
 
 
-#: Longest wait for the end of the log, in seconds. A healthy etcd answers within milliseconds.
+#: Timeout for confirming that the replica has read the whole log. A healthy etcd responds within milliseconds.
 CONFIRM_TIMEOUT_S = 3.0
 
-#: Longest wait for nodes with changes that lists and counts do not include yet, in seconds.
+#: Timeout for the node index, which serves lists and counts, to catch up with pending changes.
 PENDING_TIMEOUT_S = 3.0
 
-#: Maximum number of unreachable domains named in a refusal or in metadata.
-MAX_DOMAINS_NAMED = 5
+#: Maximum number of unreachable domains listed in an error or in metadata.
+MAX_LISTED_DOMAINS = 5
 
 
-#: Reads that compare facts with the policies along a domain's path. All other reads return what was
-#: declared or reported.
+#: Reads whose results depend on policies inherited from ancestor domains. Other reads return declared or reported data
+#: as it is.
 EVALUATING_METHODS: Final = frozenset(
     {
         "CountNodes",
@@ -96,7 +97,7 @@ EVALUATING_METHODS: Final = frozenset(
     }
 )
 
-#: Reads that find or count nodes by a table that can be behind the log (`controller/readmodel/live_columns.py`).
+#: Reads that search or count nodes using an index that can lag behind the log (`controller/readmodel/live_columns.py`).
 COUNTING_METHODS: Final = frozenset(
     {
         "CountNodes",
@@ -113,45 +114,52 @@ COUNTING_METHODS: Final = frozenset(
     }
 )
 
-#: Node fields that depend on policies. A read that asks only for other fields does not depend on them.
+#: Node fields that are computed from policies. A read of only other fields is unaffected by stale policies.
 EVALUATED_FIELDS: Final = frozenset(
     {"*", "drift", "effective_desired_state", "governing_policy", "pending_updates", "supply_chain"}
     | {"trust.trust_score", "trust.reasons", "trust.key_storage", "trust.steps"}
 )
 
-_NAMES = re.compile(r"[a-z_]+(?:\.[a-z_]+)*")
+_FIELD_PATH_PATTERN = re.compile(r"[a-z_]+(?:\.[a-z_]+)*")
 
 
 class CurrentReads:
-    """Checks the reads of one replica."""
+    """Checks the freshness of a replica's reads."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._freshness = replica.freshness
 
-    async def begin(self, method: str, request: Any, context: Any, sees: DomainVisibility) -> None:
-        """Tells the caller how old the answer is. Raises `ServiceError` if the caller demanded a current one.
+    async def begin(
+        self, method: str, request: Any, context: Any, can_read: DomainVisibility
+    ) -> None:
+        """Sends staleness metadata if the response may be stale. `can_read` filters the domains that it reveals.
 
-        `sees` tells which domains the caller may read.
+        Raises `ServiceError` if the caller requires an up-to-date read that this replica cannot provide.
         """
         rule = METHODS.get(method)
         if rule is None or not _is_read(request):
             return
-        consistency = dict(context.invocation_metadata() or ()).get(DEMAND_METADATA)
+        consistency = dict(context.invocation_metadata() or ()).get(READ_MODE_METADATA)
         if consistency is not None:
-            await self._check(method, request, rule.scope, sees, consistency)
-        age = self._age(method, request, rule.scope, sees)
-        if age is not None:
-            known_ms, cause, domains = age
-            metadata = [(AS_OF_METADATA, _format_time(known_ms)), (CAUSE_METADATA, cause.value)]
-            known = self._replica.state.authority.records
-            if visible := [domain for domain in domains if domain in known and sees(domain)]:
-                metadata.append((DOMAINS_METADATA, _abbreviate(visible)))
+            await self._check(method, request, rule.scope, can_read, consistency)
+        staleness = self._age(method, request, rule.scope, can_read)
+        if staleness is not None:
+            as_of_ms, cause, domains = staleness
+            metadata = [(AS_OF_METADATA, _format_time(as_of_ms)), (CAUSE_METADATA, cause.value)]
+            known_domains = self._replica.state.authority.records
+            if visible_domains := [
+                domain for domain in domains if domain in known_domains and can_read(domain)
+            ]:
+                metadata.append((DOMAINS_METADATA, _abbreviate(visible_domains)))
             await context.send_initial_metadata(tuple(metadata))
 
     @contextlib.asynccontextmanager
     async def while_fresh(self, method: str) -> AsyncIterator[None]:
-        """Ends a watch when its replica loses contact with the log, as silence would mislead. Raises `ServiceError`."""
+        """Aborts a watch with `ServiceError` if the replica loses contact with the event log.
+
+        The client would otherwise mistake the silence for an absence of changes.
+        """
         name = method.rpartition("/")[2]
         if not name.startswith("Watch") or method.startswith(OPEN_SERVICES):
             yield
@@ -163,79 +171,89 @@ class CurrentReads:
             raise self._refusal() from error
 
     def _age(
-        self, method: str, request: Any, scope: ScopeRule, sees: DomainVisibility
-    ) -> tuple[int, Cause, list[str]] | None:
-        """Returns the time up to which the requested domains are known here, in ms, why it is not now, and which of
-        them are unreachable. Returns None if they are current.
-        """
+        self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
+    ) -> tuple[int, StalenessCause, list[str]] | None:
+        """Returns (as-of time in ms, cause, unreachable domains), or None if the requested data is up to date."""
         freshness, replica = current_freshness(self._replica), self._replica
         if self._freshness.is_stale:
-            return freshness.known_ms, Cause.LOG, []
+            return freshness.known_ms, StalenessCause.LOG, []
         own_domain = replica.config.controller.domain
-        # Responses about many domains give the age of each, if they have a field for it.
+        # A multi-domain response with an `as_of_time` field reports each domain's staleness itself.
         if _has_as_of_time(method):
             domains = affected_domains(scope, request, replica.state, own_domain)
         else:
-            domains = requested_domains(scope, request, replica.state, own_domain, sees)
-        cut_off = freshness.cut_off(sorted(domains))
-        if not cut_off:
+            domains = requested_domains(scope, request, replica.state, own_domain, can_read)
+        unreachable = freshness.cut_off(sorted(domains))
+        if not unreachable:
             return None
-        is_planned = all(freshness.is_between_syncs(domain) for domain in cut_off)
-        return min(cut_off.values()), Cause.SCHEDULE if is_planned else Cause.LINK, sorted(cut_off)
+        is_planned = all(freshness.is_between_syncs(domain) for domain in unreachable)
+        return (
+            min(unreachable.values()),
+            StalenessCause.SCHEDULE if is_planned else StalenessCause.LINK,
+            sorted(unreachable),
+        )
 
     async def _check(
-        self, method: str, request: Any, scope: ScopeRule, sees: DomainVisibility, consistency: str
+        self,
+        method: str,
+        request: Any,
+        scope: ScopeRule,
+        can_read: DomainVisibility,
+        consistency: str,
     ) -> None:
         if consistency != CURRENT:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "READ_MODE_UNKNOWN",
-                f"metadata {DEMAND_METADATA} may say {CURRENT!r}, and nothing else",
+                f"invalid {READ_MODE_METADATA} metadata: the only supported value is {CURRENT!r}",
             )
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
                 await self._freshness.confirm()
         except (LogError, TimeoutError) as error:
             raise self._refusal() from error
-        self._check_domains(method, request, scope, sees)
-        if _counts_nodes(method, request):
+        self._check_domains(method, request, scope, can_read)
+        if _uses_node_index(method, request):
             await self._check_pending()
 
     async def _check_pending(self) -> None:
-        """Waits until lists and counts include all changes of nodes. Refuses the read if this takes too long."""
+        """Waits for the node index to include all pending changes. Raises `ServiceError` on timeout."""
         deadline_s = time.monotonic() + PENDING_TIMEOUT_S
         while pending := (await self._replica.nodes.caught_up()).pending:
             if time.monotonic() >= deadline_s:
                 raise ServiceError(
                     grpc.StatusCode.UNAVAILABLE,
                     "NOT_CURRENT",
-                    f"lists and counts do not include the newest changes yet; nodes that wait: {pending}",
-                    {"next_step": "repeat in a moment, or accept stale reads"},
+                    f"node lists and counts do not include the latest changes yet (pending nodes: {pending})",
+                    {"next_step": "retry shortly, or allow stale reads"},
                 )
 
     def _check_domains(
-        self, method: str, request: Any, scope: ScopeRule, sees: DomainVisibility
+        self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
     ) -> None:
-        """Refuses the read if a requested domain, or one that governs it, may have changes that are not known here."""
+        """Rejects the read if a requested domain, or an ancestor whose policies matter, may have unsynced changes."""
         state, freshness = self._replica.state, current_freshness(self._replica)
         requested = requested_domains(
-            scope, request, state, self._replica.config.controller.domain, sees
+            scope, request, state, self._replica.config.controller.domain, can_read
         )
-        cut_off = sorted(freshness.cut_off(sorted(requested)))
-        if cut_off:
-            raise _not_current(
+        unreachable = sorted(freshness.cut_off(sorted(requested)))
+        if unreachable:
+            raise _stale_read_error(
                 "NOT_CURRENT",
-                cut_off,
-                f"the current state of {_abbreviate(cut_off)} is not known here: a link on the way is down; ask that "
-                "domain's own controller, or accept stale reads",
+                unreachable,
+                f"data from {_abbreviate(unreachable)} may be stale because a sync link is down; query "
+                "the domain's own controller, or allow stale reads",
             )
-        above = sorted(freshness.cut_off(sorted(domains_above(method, request, requested, state))))
-        if above:
-            raise _not_current(
+        ancestors = sorted(
+            freshness.cut_off(sorted(governing_ancestors(method, request, requested, state)))
+        )
+        if ancestors:
+            raise _stale_read_error(
                 "POLICIES_NOT_CURRENT",
-                above,
-                f"policies of {_abbreviate(above)} count in this answer, and may have changed: a link on the way is "
-                "down; ask for fields that do not rest on them (read_mask, view), or accept stale reads",
+                ancestors,
+                f"the response depends on policies from {_abbreviate(ancestors)}, which may be stale "
+                "because a sync link is down; use read_mask or view to select only fields that do "
+                "not depend on policies, or allow stale reads",
             )
 
     def _refusal(self) -> ServiceError:
@@ -244,23 +262,23 @@ class CurrentReads:
         return ServiceError(
             grpc.StatusCode.UNAVAILABLE,
             "NOT_CURRENT",
-            f"replica {replica} cannot reach its log, and knows it up to {as_of}; ask the other addresses of this "
-            "controller, or accept stale reads",
+            f"replica {replica} cannot reach its event log and only has data up to {as_of}; connect "
+            "to another replica, or allow stale reads",
             {"as_of_time": as_of},
         )
 
 
-def _not_current(reason: str, domains: list[str], message: str) -> ServiceError:
+def _stale_read_error(reason: str, domains: list[str], message: str) -> ServiceError:
     return ServiceError(grpc.StatusCode.UNAVAILABLE, reason, message, {"domain": domains[0]})
 
 
 def _abbreviate(domains: list[str]) -> str:
-    more = len(domains) - MAX_DOMAINS_NAMED
-    return ", ".join(domains[:MAX_DOMAINS_NAMED]) + (f" and {more} more" if more > 0 else "")
+    more = len(domains) - MAX_LISTED_DOMAINS
+    return ", ".join(domains[:MAX_LISTED_DOMAINS]) + (f" and {more} more" if more > 0 else "")
 
 
 def _has_as_of_time(method: str) -> bool:
-    """Tells whether a method's response has the field `as_of_time`."""
+    """Returns whether a method's response has an `as_of_time` field."""
     descriptor = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
     return "as_of_time" in descriptor.output_type.fields_by_name
 
@@ -272,35 +290,44 @@ def _format_time(time_ms: int) -> str:
 
 
 def _is_read(request: Any) -> bool:
-    """Tells whether a request may be a read. Writes and uploads are made at the end of the log or not at all."""
+    """Returns whether a request may be a read. Writes and uploads always apply to the latest state, or fail."""
     return isinstance(request, Message) and "request_id" not in request.DESCRIPTOR.fields_by_name
 
 
 def requested_domains(
-    scope: ScopeRule, request: Any, state: FederationState, own_domain: str, sees: DomainVisibility
+    scope: ScopeRule,
+    request: Any,
+    state: FederationState,
+    own_domain: str,
+    can_read: DomainVisibility,
 ) -> set[str]:
-    """Returns the domains that a read covers. Empty if the answer is not about domains."""
+    """Returns the domains that a read covers, which may be none.
+
+    A list request without a domain covers every domain for which `can_read` is true.
+    """
     domains = affected_domains(scope, request, state, own_domain)
     if not domains and scope is ScopeRule.LISTED:
-        domains = set(filter(sees, state.authority.records))
+        domains = set(filter(can_read, state.authority.records))
     if getattr(request, "include_subtree", False):
-        domains = {below for domain in domains for below in state.authority.subtree_of(domain)}
+        domains = {
+            descendant for domain in domains for descendant in state.authority.subtree_of(domain)
+        }
     return domains
 
 
-def domains_above(
+def governing_ancestors(
     method: str, request: Any, requested: set[str], state: FederationState
 ) -> set[str]:
-    """Returns the domains above the covered ones whose policies affect the answer."""
-    if not _evaluates(method, request):
+    """Returns the ancestors of the `requested` domains whose policies affect the response."""
+    if not _depends_on_policies(method, request):
         return set()
     return {
-        above for domain in requested for above in state.authority.path_of(domain) or ()
+        ancestor for domain in requested for ancestor in state.authority.path_of(domain) or ()
     } - requested
 
 
-def _counts_nodes(method: str, request: Any) -> bool:
-    """Tells whether a read of the present finds or counts nodes."""
+def _uses_node_index(method: str, request: Any) -> bool:
+    """Returns whether a read uses the live node index."""
     if asks_for_past(request):
         return False
     if getattr(request, "node_filter", ""):
@@ -314,20 +341,20 @@ def _has_domain_view(request: Any) -> bool:
     return view is not None and view.enum_type is domain_pb2.DomainView.DESCRIPTOR
 
 
-def _evaluates(method: str, request: Any) -> bool:
+def _depends_on_policies(method: str, request: Any) -> bool:
     if method.rpartition("/")[2] not in EVALUATING_METHODS:
-        return _names_evaluated_field(getattr(request, "node_filter", ""))
+        return _mentions_evaluated_field(getattr(request, "node_filter", ""))
     if _has_domain_view(request):
         return bool(request.view == domain_pb2.DOMAIN_VIEW_SUMMARY)
     mask = getattr(request, "read_mask", None)
     if mask is None or not mask.paths:
         return True
     selectors = f"{getattr(request, 'filter', '')} {getattr(request, 'order_by', '')}"
-    return any(map(_is_evaluated, mask.paths)) or _names_evaluated_field(selectors)
+    return any(map(_is_evaluated, mask.paths)) or _mentions_evaluated_field(selectors)
 
 
-def _names_evaluated_field(text: str) -> bool:
-    fields = (field_of(tuple(name.split("."))) for name in _NAMES.findall(text))
+def _mentions_evaluated_field(text: str) -> bool:
+    fields = (field_of(tuple(name.split("."))) for name in _FIELD_PATH_PATTERN.findall(text))
     return any(_is_evaluated(field.path) for field, _ in filter(None, fields))
 
 

@@ -1,9 +1,8 @@
-"""Implements gRPC's health protocol for a listener.
+"""Implements the gRPC health checking protocol.
 
-A replica that is cut off from its log still answers reads with old data. It then reports NOT_SERVING for
-every service and for the server as a whole (""), so that load balancers and clients switch to another
-replica. The process itself is healthy and must not be restarted: after a restart it could not read its log.
-So the separate name "liveness" stays SERVING.
+A replica that cannot reach its event log still serves stale reads. It reports NOT_SERVING for every service and for the
+server as a whole (""), so that load balancers and clients fail over to another replica. The separate "liveness" service
+stays SERVING, because a restarted process could not read the log and would serve nothing at all.
 """
 
 from __future__ import annotations
@@ -17,26 +16,25 @@ from controller.replica.log_freshness import LogFreshness
 from souverix.dial.dialer import Dialer, run_blocking
 from souverix.trust.channels import ClientTls
 
-#: The name for liveness checks, which decide whether to restart the process.
+#: The service name for liveness probes, which decide whether to restart the process.
 LIVENESS = "liveness"
 
-#: Interval between two checks of the replica's freshness, in seconds. Shorter than the precision of that
-#: freshness.
+#: Interval between freshness checks. Shorter than the resolution with which freshness is measured.
 CHECK_INTERVAL_S = 1.0
 
-#: How long a replica may take to answer, in seconds.
-ANSWER_TIMEOUT_S = 10.0
+#: Timeout for a health check.
+PROBE_TIMEOUT_S = 10.0
 
 
 def is_serving(address: str, tls: ClientTls | None, service: str = "") -> bool:
     """Returns whether the replica at `address`, or one of its services, reports SERVING.
 
-    Raises `grpc.RpcError` if it does not answer.
+    Raises `grpc.RpcError` if the replica does not respond.
     """
     dialer = Dialer(is_blocking=True, environment={})
-    with run_blocking(dialer.open([address], tls, ANSWER_TIMEOUT_S)).channel as channel:
+    with run_blocking(dialer.open([address], tls, PROBE_TIMEOUT_S)).channel as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)
-        reply = stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=ANSWER_TIMEOUT_S)
+        reply = stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=PROBE_TIMEOUT_S)
         return bool(reply.status == health_pb2.HealthCheckResponse.SERVING)
 
 
@@ -56,7 +54,7 @@ class HealthStatus:
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
     async def begin(self) -> None:
-        """Reports the first status. Called when the listener begins to serve."""
+        """Publishes the initial status. Called when the listener starts serving."""
         await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
         await self._publish()
 

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from controller.rpc.health import ANSWER_TIMEOUT_S
+from controller.rpc.health import PROBE_TIMEOUT_S
 from souverix.dial.proxies import split
 from souverix.settings.addresses import NOT_BOUND, is_wildcard
 
@@ -29,7 +29,7 @@ def passes_check(address: str, path: str) -> bool:
 
     Raises `OSError` if there is no valid response.
     """
-    with closing(http.client.HTTPConnection(address, timeout=ANSWER_TIMEOUT_S)) as connection:
+    with closing(http.client.HTTPConnection(address, timeout=PROBE_TIMEOUT_S)) as connection:
         try:
             connection.request("GET", path)
             return connection.getresponse().status == HTTPStatus.OK
@@ -49,7 +49,7 @@ class HealthListener:
         self._server: asyncio.Server | None = None
         #: Oldest first.
         self._connections: list[asyncio.StreamWriter] = []
-        #: Whether the replica's other listeners are open.
+        #: Whether the replica's gRPC listeners are open.
         self.is_serving = False
 
     async def open(self) -> None:

@@ -1,7 +1,7 @@
-"""The host of features: the components that they share, and the tasks of one replica.
+"""The feature host, which owns a replica's shared components and background tasks.
 
-The host has what no controller can do without: the replica, authentication, the listeners, the streams of agents and
-relays, and the stores of content. Each package in `controller/features/` adds the rest in its `install(host)`.
+The host provides the core of every controller: the replica, authentication, listeners, agent and relay streams, and the
+blob and payload stores. Each package in `controller/features/` extends it through its `install(host)` function.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from controller.replica.compaction import LogCompactor
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retention import ArchivePruner
-from controller.rpc.calls import RefusalAudit
+from controller.rpc.calls import RejectionAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
 from controller.scheduling.tasks import cancel_and_wait, failure_of
@@ -49,26 +49,26 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: Installs a feature. Starts nothing. Raises `ConfigError` if the feature's settings cannot be used.
+#: Installs a feature without starting it. Raises `ConfigError` if the feature's configuration is invalid.
 Feature = Callable[["Host"], None]
 
 
 class RunsOnLeader(Protocol):
-    """A component that writes, such as a reconciler."""
+    """A component that writes to the event log, such as a reconciler."""
 
     async def run(self, journal: Journal, /) -> None:
-        """Runs until cancelled, which is when the leadership ends."""
+        """Runs until the replica loses leadership and cancels it."""
 
 
 class RunsAlways(Protocol):
-    """A component that runs on leader and standby."""
+    """A component that runs on both the leader and the standbys."""
 
     async def run(self) -> None:
-        """Runs until cancelled, which is when the replica stops."""
+        """Runs until the replica stops and cancels it."""
 
 
 class Host:
-    """One replica and what is installed on it. Raises `ConfigError` if its settings cannot be used."""
+    """A replica and its installed features. The constructor raises `ConfigError` for an invalid configuration."""
 
     def __init__(
         self,
@@ -79,13 +79,13 @@ class Host:
     ) -> None:
         self.replica = replica
         self.config = config = replica.config
-        #: None if the settings come from no file.
+        #: None if the configuration was not loaded from a file.
         self.config_file = config_file
         #: The sync sessions with other controllers.
         self.links = links
-        #: Its result is the error that ended the replica.
+        #: Resolves to the error that stopped the replica.
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        #: What features measure for the attention queue.
+        #: The signals that features provide to the attention queue.
         self.signals = Signals()
         #: See `add_gauges`.
         self.gauge_readers: list[Callable[[], Iterable[GaugeValue]]] = []
@@ -99,10 +99,10 @@ class Host:
         self._is_serving: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         #: None without TLS.
-        self.authenticator = authenticator = _authenticator_of(replica)
+        self.authenticator = authenticator = _create_authenticator(replica)
         #: None without a certificate authority.
         self.issuer = load_issuer(config, authenticator, replica.keys.store)
-        refusals = RefusalAudit(replica)
+        refusals = RejectionAudit(replica)
         self.listeners = Listeners(replica, refusals, authenticator, oidc)
         self.run_always(self.listeners)
         if oidc is not None:
@@ -113,8 +113,10 @@ class Host:
 
         self.blobs = BlobStore(config.blob_directory)
         links.attach(replica, self.blobs, self.local_calls)
-        #: `carry` counts the bytes of tunnels against the limits of the link to the parent.
-        self.payloads, self.payload_rights, self.carry = _payloads_of(replica, links, self.blobs)
+        #: `carry` charges tunnel traffic against the uplink's bandwidth limits.
+        self.payloads, self.payload_rights, self.carry = _create_payload_components(
+            replica, links, self.blobs
+        )
 
         self.node_links = NodeLinkService(replica, self.blobs, authenticator)
         self.relay_links = RelayLinkService(self.node_links.link_manager)
@@ -133,23 +135,24 @@ class Host:
             )
             self.run_always(ArchivePruner(replica, replica.log, config.history))
 
-    # For features.
+    # Extension points for features.
 
     def serve(self, file: ModuleType, *parts: Part, machines_only: bool = False) -> None:
-        """Serves the service of a file of the contract. With `machines_only`, not at `listen.user_address`.
+        """Serves the gRPC service defined in the generated module `file`, with handlers from `parts`.
 
-        Raises `NotImplementedError` if no part handles one of its methods.
+        With `machines_only`, the service is not exposed on `listen.user_address`. Raises `NotImplementedError` if a
+        method has no handler.
         """
         self.listeners.add(file.DESCRIPTOR, *parts, machines_only=machines_only)
         self._components.update((type(part), part) for part in parts)
 
     def run_on_leader(self, component: RunsOnLeader, *, needs_signing_key: bool = True) -> None:
-        """Runs a component during each leadership (see `Replica.run_on_leader`)."""
+        """Runs a component whenever this replica is the leader (see `Replica.run_on_leader`)."""
         self.replica.run_on_leader(component.run, needs_signing_key=needs_signing_key)
         self._components[type(component)] = component
 
     def run_always(self, component: RunsAlways) -> None:
-        """Runs a component from the start, which is before the log is replayed. If it fails, the replica ends."""
+        """Runs a component from startup, even before log replay. If the component fails, the replica stops."""
         self._background.append(component.run)
         self._components[type(component)] = component
 
@@ -162,15 +165,15 @@ class Host:
         self._on_serving.append(start)
 
     def on_stop(self, stop: Callable[[], Awaitable[None]]) -> None:
-        """Awaits `stop` before the ports close. It must also work if nothing was started."""
+        """Awaits `stop` before the ports close. The callback must tolerate an incomplete startup."""
         self._on_stop.append(stop)
 
     def add_gauges(self, read: Callable[[], Iterable[GaugeValue]]) -> None:
-        """Exports what `read` returns. It is called regularly on the event loop, if metrics are on."""
+        """Registers a gauge callback, which is called periodically on the event loop if metrics are enabled."""
         self.gauge_readers.append(read)
 
     def get(self, kind: type[T]) -> T:
-        """Returns the component of a type that is served or run. Raises `LookupError` if none is installed yet."""
+        """Returns the installed component of type `kind`. Raises `LookupError` if there is none yet."""
         if kind not in self._components:
             raise LookupError(f"no {kind.__name__} is installed; list its feature earlier")
         component: T = self._components[kind]
@@ -186,14 +189,14 @@ class Host:
             task.add_done_callback(self._record_failure)
 
     async def serving(self) -> None:
-        """Waits until the ports are open. Raises the error that has ended the replica, if any."""
+        """Waits until the ports are open. If the replica has failed, raises its error."""
         outcomes: list[asyncio.Future[Any]] = [self._is_serving, self.failure]
         await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
         if self.failure.done():
             raise self.failure.result()
 
     async def stop(self) -> None:
-        """Stops the components, then streams and calls, then the replica: calls in progress may still write."""
+        """Stops the components, then streams and RPCs, and the replica last, because in-flight RPCs may still write."""
         await cancel_and_wait(*self._tasks)
         for stop in self._on_stop:
             await stop()
@@ -206,7 +209,7 @@ class Host:
 
     async def _open(self) -> None:
         await self.listeners.report_alive()
-        await self.replica.replayed()  # Before that, answers would be incomplete.
+        await self.replica.replayed()  # Responses would be incomplete until then.
         for prepare in self._before_serving:
             await prepare()
         await self.listeners.open()
@@ -222,7 +225,7 @@ class Host:
             self.failure.set_result(error)
 
 
-def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
+def _create_authenticator(replica: Replica) -> CertificateAuthenticator | None:
     if replica.credentials is None:
         return None
     moves = read_moves(replica.config.controller.data_dir)
@@ -237,24 +240,26 @@ def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
     return authenticator
 
 
-def _payloads_of(
+def _create_payload_components(
     replica: Replica, links: Links, blobs: BlobStore
 ) -> tuple[KeptPayloads, PayloadRights, Carry]:
     config, data_dir = replica.config, replica.config.controller.data_dir
-    source, ask_parent, find_delta = None, None, None
+    source, fetch_owners, find_delta = None, None, None
     carry: Carry = carry_freely
     if config.parent is not None:
         parent = PayloadsOfParent(replica, links, config.parent)
         source, find_delta, carry = limited(
             parent.fetch, parent.find_delta, config.uplink, data_dir
         )
-        ask_parent = parent.owners
+        fetch_owners = parent.owners
     store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
 
-    def bases_of(digest: str) -> set[str]:
+    def find_delta_bases(digest: str) -> set[str]:
         state = replica.state
         return other_releases(state, state.authority.subtree_of(config.controller.domain), digest)
 
-    payloads = KeptPayloads(store, source, data_dir / "payload-changes", find_delta, bases_of)
+    payloads = KeptPayloads(
+        store, source, data_dir / "payload-changes", find_delta, find_delta_bases
+    )
     payloads.rollback_payloads = lambda: payloads_for_undo(replica.state, config.controller.domain)
-    return payloads, PayloadRights(replica, blobs.owners.uploaded, ask_parent), carry
+    return payloads, PayloadRights(replica, blobs.owners.uploaded, fetch_owners), carry

@@ -1,4 +1,4 @@
-"""The listeners of one replica: for machines, for people, for health checks and for channelz."""
+"""A replica's listeners: the main API, the user token API, health checks and channelz."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.people import UserAuthenticator
 from controller.replica.replica import Replica
-from controller.rpc.calls import Authenticator, CallInterceptor, RefusalAudit
+from controller.rpc.calls import Authenticator, CallInterceptor, RejectionAudit
 from controller.rpc.current_reads import CurrentReads
 from controller.rpc.health import HealthStatus
 from controller.rpc.health_listener import HealthListener
 from controller.rpc.listening import STOP_GRACE_S, GenericRegistration, listen, new_server
-from controller.rpc.reflection import DescribedPool
+from controller.rpc.reflection import CommentedPool
 from controller.rpc.services import Part, Services
 from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.channels import ListenerTls
@@ -35,7 +35,7 @@ class Listeners:
     def __init__(
         self,
         replica: Replica,
-        refusals: RefusalAudit,
+        refusals: RejectionAudit,
         authenticator: CertificateAuthenticator | None,
         oidc: OidcAuthenticator | None,
     ) -> None:
@@ -48,30 +48,36 @@ class Listeners:
         self._probes = HealthListener(replica, self._addresses.health_address)
         reads = CurrentReads(replica)
 
-        def server_for(callers: Authenticator | None, *options: tuple[str, int]) -> grpc.aio.Server:
+        def create_server(
+            server_authenticator: Authenticator | None, *options: tuple[str, int]
+        ) -> grpc.aio.Server:
             return new_server(
                 CallInterceptor(
-                    refusals, replica.telemetry, callers, authorizer=replica.authorizer, reads=reads
+                    refusals,
+                    replica.telemetry,
+                    server_authenticator,
+                    authorizer=replica.authorizer,
+                    reads=reads,
                 ),
                 options,
             )
 
-        self._main = server_for(authenticator, *PENDING_CALL_OPTIONS)
+        self._main = create_server(authenticator, *PENDING_CALL_OPTIONS)
         self._people: grpc.aio.Server | None = None
         if authenticator is not None and self._addresses.user_address:
             domain = replica.config.controller.domain
-            self._people = server_for(UserAuthenticator(authenticator, oidc, domain))
-        #: The servers that people call. Machines call only the main one.
-        self._servers = [each for each in (self._main, self._people) if each is not None]
+            self._people = create_server(UserAuthenticator(authenticator, oidc, domain))
+        #: The servers that expose the user API. Machines connect only to the main server.
+        self._servers = [server for server in (self._main, self._people) if server is not None]
         self._admin: grpc.aio.Server | None = None
         self._streams = GenericRegistration([self._main])
 
     def add(self, file: FileDescriptor, *parts: Part, machines_only: bool) -> None:
-        """Adds the service of a file. Raises `NotImplementedError` if no part handles one of its methods."""
+        """Adds the service defined in `file`. Raises `NotImplementedError` if a method has no handler."""
         self.services.add(file, *parts, to=[self._main] if machines_only else self._servers)
 
     def add_streams(self, add_to_server: Callable[[S, Any], None], servicer: S) -> None:
-        """Adds a service for the streams of machines, with the function that gRPC generates for it."""
+        """Adds a machine-only streaming service, using its generated `add_to_server` function."""
         add_to_server(servicer, self._streams)
 
     async def run(self) -> None:
@@ -79,11 +85,11 @@ class Listeners:
         await self._health.run()
 
     async def report_alive(self) -> None:
-        """Opens the port for health checks, which reports that the replica is not ready yet. Raises `OSError`."""
+        """Opens the health check port, which reports the replica as live but not ready. Raises `OSError`."""
         await self._probes.open()
 
     async def open(self) -> None:
-        """Opens the other ports. Raises `OSError` if one cannot be bound."""
+        """Opens the gRPC ports. Raises `OSError` if a port cannot be bound."""
         self._add_health_and_reflection()
         addresses, credentials = self._addresses, self._credentials
         tls = ListenerTls(credentials).credentials() if credentials else None
@@ -98,11 +104,11 @@ class Listeners:
             await listen(self._admin, "listen.admin_address", addresses.admin_address)
 
     def report_ready(self) -> None:
-        """Reports at the port for health checks that the replica serves."""
+        """Marks the replica as ready on the health check port."""
         self._probes.is_serving = True
 
     async def stop(self) -> None:
-        """Closes all ports. Calls in progress get `STOP_GRACE_S` to finish."""
+        """Closes all ports, giving in-flight RPCs `STOP_GRACE_S` to finish."""
         self._probes.is_serving = False
         await asyncio.gather(*(server.stop(STOP_GRACE_S) for server in self._servers))
         if self._admin is not None:
@@ -115,5 +121,5 @@ class Listeners:
         self._health.add_to(servers)
         names = [*self._health.names, health.SERVICE_NAME, reflection.SERVICE_NAME]
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(  # type: ignore[no-untyped-call]
-            reflection.aio.ReflectionServicer(names, pool=DescribedPool()), servers
+            reflection.aio.ReflectionServicer(names, pool=CommentedPool()), servers
         )

@@ -1,4 +1,4 @@
-"""Creates gRPC servers: message limits, ports, and how services are added."""
+"""Creates gRPC servers, binds their ports and registers their services."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from controller.scheduling.tasks import run_uninterrupted
 from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.settings.addresses import NOT_BOUND
 
-#: Maximum message size of any call, in bytes. Large enough for the largest event, a page of resources, or a
-#: frame of several runs of events.
+#: Maximum gRPC message size. Large enough for the largest event, a page of resources, or a sync frame with several
+#: event runs.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 #: Maximum streams per connection. A relay or a simulator may carry many nodes on one connection.
 MAX_STREAMS_PER_CONNECTION = 10_000
 
-#: Time in seconds that calls in progress get to finish when the process stops.
+#: Grace period for in-flight RPCs at shutdown.
 STOP_GRACE_S = 2.0
 
-#: Services whose calls wait to be accepted in a queue of their own, which gRPC keeps for each registered method. So
-#: operators, relays and other controllers do not wait behind ten thousand nodes.
+#: Services that get a separate accept queue, which gRPC maintains per registered method. This keeps operators, relays
+#: and other controllers from queueing behind 10,000 connecting nodes.
 OWN_QUEUE_SERVICES = frozenset({"souverix.agent.v1.NodeLinkService"})
 
 
 class GenericRegistration:
-    """Registers services as generic handlers, which are found by name for each call.
+    """Registers services as generic handlers, which are looked up by name for every RPC.
 
-    For registered methods, gRPC's asyncio server sets up a separate wait for each method, and does so again
-    for every call. With 70 methods this is a quarter of the cost of an empty call. Only the services in
-    `OWN_QUEUE_SERVICES` are registered.
+    For registered methods, gRPC's asyncio server sets up one wait per method and repeats this for every RPC. With 70
+    methods, that is a quarter of the cost of an empty RPC. Only the services in `OWN_QUEUE_SERVICES` use registered
+    methods.
     """
 
     def __init__(self, servers: Sequence[grpc.aio.Server]) -> None:
@@ -48,7 +48,10 @@ class GenericRegistration:
     def add_registered_method_handlers(
         self, service_name: str, handlers: Mapping[str, Any]
     ) -> None:
-        """Records the name. Generated code also adds the same handlers as generic ones."""
+        """Records the service name, and registers the handlers only for `OWN_QUEUE_SERVICES`.
+
+        Generated code also adds the same handlers as generic handlers.
+        """
         self.names.append(service_name)
         if service_name in OWN_QUEUE_SERVICES:
             for server in self._servers:
@@ -58,7 +61,7 @@ class GenericRegistration:
 def new_server(
     interceptor: CallInterceptor, options: Sequence[tuple[str, int]] = ()
 ) -> grpc.aio.Server:
-    """Returns a server without ports or services. `options` are further ones of gRPC."""
+    """Creates a server without ports or services. `options` are additional gRPC channel options."""
     return grpc.aio.server(
         interceptors=[interceptor],
         options=[
@@ -78,11 +81,19 @@ async def listen(
     address: str,
     credentials: grpc.ServerCredentials | None = None,
 ) -> int:
-    """Binds a port, starts the server, and returns the port. Raises `OSError` if the port cannot be bound.
+    """Binds `address`, starts the server, and returns the port.
 
-    The server starts at once, because gRPC releases a port only if its server was started, and a restarting
-    replica needs the port again. Depending on its version, gRPC reports a failure by an exception or by
-    port 0.
+    The server is started immediately, because gRPC releases a port only if its server was started, and a restarting
+    replica must be able to bind it again.
+
+    Args:
+        server: The server to start.
+        setting: The setting that the address comes from, for the error message.
+        address: The HOST:PORT to bind.
+        credentials: The TLS credentials, or None for plaintext.
+
+    Raises:
+        OSError: If binding fails, which gRPC reports by an exception or by port 0, depending on its version.
     """
     try:
         if credentials is None:

@@ -1,7 +1,7 @@
-"""Pages of lists, and the tokens with which clients continue lists and watches.
+"""List pagination, and the tokens with which clients resume lists and watches.
 
-A page token names the last item of the previous page. It is bound to the query by a digest, so a token of
-another query is refused instead of returning a wrong page.
+A page token contains the last item of the previous page and a digest of the query. A token from a different query is
+therefore rejected instead of returning the wrong page.
 """
 
 from __future__ import annotations
@@ -23,19 +23,17 @@ T = TypeVar("T")
 
 DEFAULT_PAGE_SIZE = 100
 
-#: Larger page sizes are reduced to this limit; more items at once have no benefit.
+#: Larger page sizes have no benefit and are clamped to this limit.
 MAX_PAGE_SIZE = 1000
 
-#: Maximum size of a page in bytes; the page ends before the item that would exceed it. gRPC clients accept
-#: messages of up to 4 MiB by default. The other half is left for one item of any size and for the other
-#: fields of the response.
+#: Maximum size of a page. gRPC clients accept 4 MiB by default, which leaves the other half for an oversized item and
+#: the remaining response fields.
 MAX_PAGE_BYTES = 2 * 1024 * 1024
 
-#: Version of the token format. Tokens of another version are refused, and the client starts again.
+#: Token format version. A token with a different version is rejected, and the client must start over.
 TOKEN_VERSION = 1
 
-#: Maximum length of a token, in bytes. Valid tokens hold a digest and an id, or about a dozen positions in
-#: a history.
+#: Maximum token length. A valid token contains a digest and either an ID or about a dozen history positions.
 MAX_TOKEN_BYTES = 4096
 
 #: Request fields that select the page. They are not part of the query.
@@ -57,7 +55,7 @@ class Page:
 
 
 class PageBudget:
-    """Counts the bytes of one page."""
+    """Tracks a page's size against `MAX_PAGE_BYTES`."""
 
     __slots__ = ("_used_bytes",)
 
@@ -66,7 +64,7 @@ class PageBudget:
 
     @property
     def is_full(self) -> bool:
-        """Tells whether the page is full."""
+        """Whether the page has reached its size limit."""
         return self._used_bytes >= MAX_PAGE_BYTES
 
     def try_add(self, message: Message) -> bool:
@@ -78,39 +76,43 @@ class PageBudget:
         return True
 
 
-def size_of(request: Any) -> int:
-    """Returns how many entries a request asks for. Raises `InvalidWrite`."""
+def effective_page_size(request: Any) -> int:
+    """Returns the request's page size after applying the default and maximum. Raises `InvalidWrite`."""
     if request.page_size < 0:
-        raise InvalidField("page_size", "is negative; leave it out for 100")
+        raise InvalidField("page_size", "must not be negative; omit it to use the default of 100")
     return min(request.page_size or DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE)
 
 
-def page_of(request: Any) -> Page:
-    """Returns the page that a list request asks for. Raises `InvalidWrite`, which names the field."""
-    size = size_of(request)
+def parse_page(request: Any) -> Page:
+    """Parses a list request's pagination fields. Raises `InvalidField` if they are invalid."""
+    size = effective_page_size(request)
     query = query_digest(request)
     if not request.page_token:
         return Page(size, "", query)
-    token_query, after = read_token(request.page_token, "page_token", str)
+    token_query, after = decode_token(request.page_token, "page_token", str)
     if token_query != query:
-        raise InvalidField(
-            "page_token", "belongs to a query with other fields; start again without it"
-        )
+        raise InvalidField("page_token", "belongs to a different query; retry without the token")
     return Page(size, after, query)
 
 
-def listed(
+def paginate(
     request: Message,
     items: Iterable[str],
     to_message: Callable[[str], Message | None],
     **fields: Any,
 ) -> Any:
-    """Returns the response to a list request. Its first field holds the items of the page; `fields` are the others.
+    """Builds one page of the response to a list request.
 
-    `items` must be in order, and are their own sort keys. `to_message` converts an item to a message, or returns None
-    if the list leaves it out. It is called only until the page is full. Raises `InvalidWrite`.
+    Args:
+        request: The list request. The first field of its response type receives the entries.
+        items: The sort keys of all candidate entries, in ascending order.
+        to_message: Converts a key to an entry, or returns None to skip it. Called only until the page is full.
+        **fields: Values for the other response fields.
+
+    Raises:
+        InvalidWrite: If the page size or token is invalid.
     """
-    page, budget, last = page_of(request), PageBudget(), ""
+    page, budget, last = parse_page(request), PageBudget(), ""
     reply = create_response(request, **fields)
     entries = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
     for item in items:
@@ -137,13 +139,13 @@ def query_digest(request: Message, *, scope: bytes = b"") -> str:
 
 
 def encode_token(query: str, position: object) -> str:
-    """Returns an opaque token for a position in the answer to a query."""
+    """Encodes a position in a query's results as an opaque token."""
     data = json.dumps([TOKEN_VERSION, query, position]).encode()
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def read_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
-    """Returns the query and the position in a token. Raises `InvalidWrite` if the token was not made here."""
+def decode_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
+    """Decodes a token into its query digest and position. Raises `InvalidWrite` if the token is invalid."""
     if len(token) <= MAX_TOKEN_BYTES:
         try:
             data = base64.b64decode(token + "=" * (-len(token) % 4), b"-_", validate=True)
@@ -152,10 +154,10 @@ def read_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
                     if isinstance(position, kind):
                         return query, position
         except (binascii.Error, ValueError) as error:
-            raise bad_token(field) from error
-    raise bad_token(field)
+            raise invalid_token_error(field) from error
+    raise invalid_token_error(field)
 
 
-def bad_token(field: str = "page_token") -> InvalidField:
-    """Returns the refusal of a token that was not made here."""
-    return InvalidField(field, "was not issued by this service; start again without it")
+def invalid_token_error(field: str = "page_token") -> InvalidField:
+    """Returns the error for an invalid page or resume token."""
+    return InvalidField(field, "was not issued by this service; retry without the token")

@@ -1,6 +1,15 @@
-"""Reads the past from the log: single events, and facts as they were at a given time.
+"""Reads historical events from the log and reconstructs point-in-time views of the state.
 
-`controller/readmodel/lineage.py` finds the events that an event replaced.
+Invariant: the view at time T contains exactly the values that this controller had committed, and not yet superseded, at
+T. Times are local commit times, not the times at which other controllers wrote the events.
+
+Every event refers to the events that it replaced (`controller/readmodel/lineage.py`). A key's history is followed
+backwards from its current values until every branch reaches an event committed by T. For example, suppose that A was
+committed at 10:00, a concurrent B arrived at 10:05, and C replaced both at 10:10. The view at 10:07 has the siblings A
+and B. The view at 10:02 has only A, even if B was written elsewhere at 09:59.
+
+If retention has removed a required event, the query fails instead of returning a partial view. This design is specific
+to Souverix.
 """
 
 from __future__ import annotations
@@ -39,37 +48,35 @@ from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
-#: Maximum number of commits read for one answer. This takes some seconds; then the caller continues with a
-#: page token.
+#: Maximum number of commits read per request, which takes a few seconds. The client continues with a page token.
 MAX_COMMITS_READ = 4096
 
-#: Maximum bytes of commits read for one answer.
+#: Maximum total size of the commits read per request.
 MAX_READ_BYTES = 256 * 1024 * 1024
 
-#: Maximum bytes of log read ahead for an answer about many nodes. This is some hundred thousand events.
-#: They take one or two seconds to read and stay in memory for that time.
-MAX_AHEAD_BYTES = 64 * 1024 * 1024
+#: Maximum amount of log to prefetch for a multi-node query. This is a few hundred thousand events, which take one or
+#: two seconds to read and stay in memory during the query.
+MAX_PREFETCH_BYTES = 64 * 1024 * 1024
 
-#: Bytes of log in one read while reading ahead.
-AHEAD_BATCH_BYTES = 1024 * 1024
+#: Batch size for prefetching.
+PREFETCH_BATCH_BYTES = 1024 * 1024
 
-#: Maximum number of nodes that a list of the past may read. This is about one zone, and takes some tenths of a second
-#: in addition to reading the log.
+#: Maximum number of nodes in a historical list. This is about one zone, and takes a fraction of a second in addition to
+#: reading the log.
 MAX_PAST_NODES = 2_000
 
-#: Maximum number of other subjects for a list of the past that needs all facts: ten for each of these nodes.
+#: Maximum number of subjects in a historical query that needs every record. Allows ten per node.
 MAX_PAST_SUBJECTS = 20_000
 
-#: Number of keys followed back before other tasks may run.
+#: Number of keys to process before yielding to the event loop.
 KEYS_PER_SLICE = 64
 
-#: Number of commits cached while an answer is made. Events that were written together are in the same
-#: commit.
+#: Size of the per-request commit cache. Events that were written together share a commit.
 MAX_CACHED_COMMITS = 16
 
 
-class PastEvent(NamedTuple):
-    """One event of the log. `time_ms` is the time at which it was committed here."""
+class HistoricalEvent(NamedTuple):
+    """An event read from the log. `time_ms` is the time at which this controller committed it."""
 
     ref: EventRef
     write: Write
@@ -78,12 +85,12 @@ class PastEvent(NamedTuple):
     time_ms: int
 
 
-class OutOfReach(Exception):
-    """Reading further would exceed the limits of one answer."""
+class ReadLimitExceeded(Exception):
+    """Reading further would exceed the per-request read limits."""
 
 
-class PastReader:
-    """Reads events from the log for one answer. If it is not `limited`, it can read for minutes."""
+class HistoryReader:
+    """Reads events from the log for one request. With `limited=False`, reading can take minutes."""
 
     def __init__(self, replica: Replica, *, limited: bool = True) -> None:
         self._is_limited = limited
@@ -91,7 +98,8 @@ class PastReader:
         self._state = replica.state
         self._commits: OrderedDict[int, event_pb2.Commit] = OrderedDict()
         self._ahead: dict[tuple[StreamId, int], bytes] = {}
-        #: Where histories are followed back from. This need not be the newest state, so others may write meanwhile.
+        #: The state from which histories are followed backwards. It may be slightly outdated, so concurrent writes are
+        #: harmless.
         self.present = StateScan(replica.state)
         self._commits_read = 0
         self._bytes = 0
@@ -99,52 +107,55 @@ class PastReader:
         self.missing = 0
 
     def renew_limits(self) -> None:
-        """Lets it read as much again as for one answer."""
+        """Resets the counters for the read limits."""
         self._commits_read = self._bytes = 0
 
     def forget_ahead(self) -> None:
-        """Frees what `read_ahead` has read."""
+        """Frees the events that `read_ahead` has prefetched."""
         self._ahead.clear()
 
     def time_ms(self, ref: EventRef) -> int | None:
-        """Returns when an event was committed here, in ms since the epoch, or None if it is not held here."""
+        """Returns an event's local commit time in ms since the epoch, or None if the event is not in the log."""
         stream = self._state.streams.get(ref.stream)
         return stream.index.time_ms_of(ref.dot.sequence) if stream is not None else None
 
     def offset(self, ref: EventRef) -> int | None:
-        """Returns the offset of the commit that holds an event, or None if it is not held here."""
+        """Returns the offset of the commit that contains an event, or None if the event is not in the log."""
         stream = self._state.streams.get(ref.stream)
         return stream.index.offset_of(ref.dot.sequence) if stream is not None else None
 
-    async def event(self, ref: EventRef) -> PastEvent | None:
-        """Returns one event, or None if the log does not reach back to it. Raises `OutOfReach` or `LogError`."""
-        past = await self.event_at(ref.stream, ref.dot.sequence)
-        # A place can come from a page token, and the context of an event from a compromised controller.
-        if past is not None and past.ref.key != ref.key:
+    async def event(self, ref: EventRef) -> HistoricalEvent | None:
+        """Reads an event, or returns None if it is no longer in the log. Raises `ReadLimitExceeded` or `LogError`."""
+        past_event = await self.event_at(ref.stream, ref.dot.sequence)
+        # The reference is untrusted: it may come from a page token or from a compromised controller's event.
+        if past_event is not None and past_event.ref.key != ref.key:
             self.missing += 1
             return None
-        return past
+        return past_event
 
-    async def event_at(self, stream: StreamId, sequence: int) -> PastEvent | None:
-        """Like `event`, for an event whose key is not known."""
-        held = self._state.streams.get(stream)
-        if held is not None and (offset := held.index.offset_of(sequence)) is not None:
+    async def event_at(self, stream: StreamId, sequence: int) -> HistoricalEvent | None:
+        """Reads an event by stream position, without checking its key. Otherwise the same as `read_event`."""
+        stream_state = self._state.streams.get(stream)
+        if (
+            stream_state is not None
+            and (offset := stream_state.index.offset_of(sequence)) is not None
+        ):
             raw = self._ahead.get((stream, sequence)) or await self._read(offset, stream, sequence)
             if raw and (write := self._state.decoder.decode(stream, sequence, raw)):
                 ref = EventRef(Key(stream.domain, write.subject, write.aspect), write.dot)
-                time_ms = held.index.time_ms_of(sequence) or 0
-                return PastEvent(ref, write, event_pb2.Event.FromString(raw), offset, time_ms)
+                time_ms = stream_state.index.time_ms_of(sequence) or 0
+                return HistoricalEvent(ref, write, event_pb2.Event.FromString(raw), offset, time_ms)
         self.missing += 1
         return None
 
     async def read_ahead(self, time_ms: int, domains: Collection[str]) -> None:
-        """Reads all later commits of some domains, for answers about many nodes. Raises `OutOfReach`, `LogError`."""
+        """Prefetches the events of `domains` committed after `time_ms`. Raises `ReadLimitExceeded` or `LogError`."""
         offset, size = await self._first_after(time_ms), 0
-        while commits := await self._replica.read_commits(offset, AHEAD_BATCH_BYTES):
+        while commits := await self._replica.read_commits(offset, PREFETCH_BATCH_BYTES):
             for commit in commits:
                 size += commit.ByteSize()
-                if size > MAX_AHEAD_BYTES:
-                    raise OutOfReach
+                if size > MAX_PREFETCH_BYTES:
+                    raise ReadLimitExceeded
                 for run in commit.runs:
                     stream = stream_from_message(run.stream)
                     if stream.domain in domains:
@@ -181,7 +192,7 @@ class PastReader:
         if self._is_limited and (
             self._commits_read >= MAX_COMMITS_READ or self._bytes >= MAX_READ_BYTES
         ):
-            raise OutOfReach
+            raise ReadLimitExceeded
         commits = await self._replica.read_commits(offset, 1)
         if not commits or commits[0].offset != offset:
             return None
@@ -193,9 +204,10 @@ class PastReader:
         return commits[0]
 
 
-class PastFacts:
-    """Facts of some keys, their recorded conflicts, the authority, and the links between controllers, at a past time.
-    Everything else comes from the current state.
+class HistoricalView:
+    """A point-in-time view of selected keys, their conflicts, the authority table and the controller links.
+
+    All other data comes from the current state.
     """
 
     def __init__(
@@ -211,80 +223,88 @@ class PastFacts:
         self._siblings = siblings
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
-        """Returns the concurrent values of a key at the past time, like `State.siblings`."""
+        """Returns a key's concurrent values at the view's time, like `State.siblings`."""
         return self._siblings.get(key, ())
 
     def winner(self, key: Key[B]) -> Write[B] | None:
-        """Returns the winning value of a key at the past time, ranked by the current state."""
+        """Returns a key's winning value at the view's time, using the current ranking rules."""
         siblings = self.siblings(key)
         return pick_winner(key, siblings, self.state.rank) if siblings else None
 
 
-async def facts_at(
+async def nodes_at(
     replica: Replica, subjects: Sequence[str], time_ms: int, *, ahead: bool = False
-) -> PastFacts:
-    """Returns what was known here at a past time about some nodes, the policies and releases that may govern them,
-    and the authority over them. With `ahead`, the log since then is read once for all nodes.
+) -> HistoricalView:
+    """Returns a view of the nodes in `subjects` at `time_ms`, with their policies, releases and authority records.
 
-    Raises `ServiceError` or `LogError`.
+    With `ahead`, the log since that time is prefetched once for all nodes. Raises `ServiceError` or `LogError`.
     """
     state = replica.state
-    domains = {d for subject in subjects for d in domains_of(state, subject)}
-    above = _with_ancestors(state, domains)
+    domains = {domain for subject in subjects for domain in domains_of(state, subject)}
+    ancestors = _with_ancestors(state, domains)
     label = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
-    keys = _node_and_policy_keys(state, subjects, above)
-    return await _facts_of(replica, keys, above, time_ms, label, ahead=ahead)
+    keys = _node_and_policy_keys(state, subjects, ancestors)
+    return await _build_view(replica, keys, ancestors, time_ms, label, ahead=ahead)
 
 
-async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> PastFacts:
-    """Returns what was known here at a past time about some domains. Raises `ServiceError` or `LogError`."""
-    # A domain inherits rules of those above it.
-    above = _with_ancestors(replica.state, domains)
+async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> HistoricalView:
+    """Returns a view of `domains` at `time_ms`. Raises `ServiceError` or `LogError`."""
+    # Domains inherit rules from their ancestors.
+    ancestors = _with_ancestors(replica.state, domains)
     keys = [
-        Key(domain, f"domains/{domain}", aspect) for domain in above for aspect in DOMAIN_ASPECTS
+        Key(domain, f"domains/{domain}", aspect)
+        for domain in ancestors
+        for aspect in DOMAIN_ASPECTS
     ]
-    return await _facts_of(replica, keys, above, time_ms, "one of these domains")
+    return await _build_view(replica, keys, ancestors, time_ms, "a requested domain")
 
 
-async def conflicts_at(replica: Replica, covers: Callable[[str], bool], time_ms: int) -> PastFacts:
-    """Returns the conflicts that were recorded here at a past time, in the covered domains, with their values. Raises
-    `ServiceError` or `LogError`.
+async def conflicts_at(
+    replica: Replica, covers: Callable[[str], bool], time_ms: int
+) -> HistoricalView:
+    """Returns a view of the conflicts and conflicting values at `time_ms` in the domains that `covers` accepts.
+
+    Raises `ServiceError` or `LogError`.
     """
     recorded = replica.state.conflicts.recorded.values()
     keys = dict.fromkeys(key for key, _ in recorded if covers(key.domain))
     await _require_log_covers(replica, time_ms)
     domains = {key.domain for key in keys}
-    return await _facts_of(replica, keys, domains, time_ms, "a resource with a conflict")
+    return await _build_view(replica, keys, domains, time_ms, "a resource with a conflict")
 
 
-async def everything_at(replica: Replica, domains: Sequence[str], time_ms: int) -> PastFacts:
-    """Returns the facts known here at a past time about some domains, their ancestors and their children.
+async def all_records_at(replica: Replica, domains: Sequence[str], time_ms: int) -> HistoricalView:
+    """Returns a view of all records in `domains`, their ancestors and their children at `time_ms`.
 
     Nodes are included only for `domains` themselves. Raises `ServiceError` or `LogError`.
     """
-    state, inside = replica.state, set(domains)
+    state, requested_domains = replica.state, set(domains)
     await _require_log_covers(replica, time_ms)
-    related = _with_ancestors(state, domains)
-    related += [c for d in domains for c in state.authority.children_of(d) if c not in inside]
+    related_domains = _with_ancestors(state, domains)
+    related_domains += [
+        c for d in domains for c in state.authority.children_of(d) if c not in requested_domains
+    ]
     subjects = [
         (domain, subject)
         for (domain, kind), subjects in state.table.subjects.items()
-        if domain in (inside if kind == "nodes" else related)
+        if domain in (requested_domains if kind == "nodes" else related_domains)
         for subject in subjects
     ]
     if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_PAST_NODES:
-        raise too_wide(f"{MAX_PAST_NODES} nodes")
+        raise query_too_large_error(f"{MAX_PAST_NODES} nodes")
     if len(subjects) > MAX_PAST_SUBJECTS:
-        raise too_wide(f"{MAX_PAST_SUBJECTS} resources")
+        raise query_too_large_error(f"{MAX_PAST_SUBJECTS} resources")
     keys = (
         Key(domain, subject, aspect)
         for domain, subject in subjects
         for aspect in state.table.peek(domain, subject)
     )
-    return await _facts_of(replica, keys, related, time_ms, "one of these domains", ahead=True)
+    return await _build_view(
+        replica, keys, related_domains, time_ms, "a requested domain", ahead=True
+    )
 
 
-async def _facts_of(
+async def _build_view(
     replica: Replica,
     keys: Iterable[Key],
     domains: Collection[str],
@@ -292,9 +312,9 @@ async def _facts_of(
     label: str,
     *,
     ahead: bool = False,
-) -> PastFacts:
-    """Returns some keys, and the authority over some domains, at a past time. `label` names them in an error."""
-    reader, state = PastReader(replica), replica.state
+) -> HistoricalView:
+    """Builds a view of `keys` and the authority over `domains` at `time_ms`. `label` describes the keys in errors."""
+    reader, state = HistoryReader(replica), replica.state
     siblings: dict[Key, Siblings] = {}
     try:
         if ahead:
@@ -309,17 +329,23 @@ async def _facts_of(
                 key = Key(domain, peer, PEER_LINK)
                 siblings[key] = await siblings_at(reader, key, time_ms)
         authority = await _authority_at(reader, state, domains, time_ms)
-    except OutOfReach as error:
-        raise too_far(f"{label} was written too often since then to be read back") from error
+    except ReadLimitExceeded as error:
+        raise history_unavailable_error(
+            f"{label} has changed too many times since the requested time to reconstruct its state"
+        ) from error
     if reader.missing:
-        raise too_far(f"the log no longer reaches back to what {label} was then")
-    return PastFacts(state, siblings, authority, _conflicts_at(reader, state, siblings, time_ms))
+        raise history_unavailable_error(
+            f"the event log no longer contains the state of {label} at the requested time"
+        )
+    return HistoricalView(
+        state, siblings, authority, _conflicts_at(reader, state, siblings, time_ms)
+    )
 
 
 def _conflicts_at(
-    reader: PastReader, state: FederationState, siblings: dict[Key, Siblings], time_ms: int
+    reader: HistoryReader, state: FederationState, siblings: dict[Key, Siblings], time_ms: int
 ) -> ConflictLedger:
-    """Returns the conflicts of some keys that had been recorded here by a given time, and which of them were open."""
+    """Rebuilds the conflict ledger for the keys in `siblings` as of `time_ms`."""
     conflicts = ConflictLedger()
     for conflict_id, (key, write) in state.conflicts.recorded.items():
         record = EventRef(Key(key.domain, write.subject, write.aspect), write.dot)
@@ -331,10 +357,12 @@ def _conflicts_at(
 
 
 async def _require_log_covers(replica: Replica, time_ms: int) -> None:
-    """Raises `ServiceError` if the log begins later. An empty list would say that there were no problems."""
+    """Raises `ServiceError` if the log starts after `time_ms`, because an empty result would be misleading."""
     first = await replica.read_commits(0, 1)
     if not first or first[0].time_ms > time_ms:
-        raise too_far("the log of this controller begins later")
+        raise history_unavailable_error(
+            "this controller's event log starts after the requested time"
+        )
 
 
 def _with_ancestors(state: FederationState, domains: Iterable[str]) -> list[str]:
@@ -345,28 +373,38 @@ def _with_ancestors(state: FederationState, domains: Iterable[str]) -> list[str]
 
 
 async def _authority_at(
-    reader: PastReader, state: FederationState, domains: Iterable[str], time_ms: int
+    reader: HistoryReader, state: FederationState, domains: Iterable[str], time_ms: int
 ) -> AuthorityTable:
-    """Returns the authority records of some domains at a past time. The record of the root never changes."""
+    """Returns the authority records of `domains` at `time_ms`. The root domain's record never changes."""
     table = AuthorityTable()
     for domain in _with_ancestors(state, domains):
-        present = state.authority.records.get(domain)
+        current_record = state.authority.records.get(domain)
         if await siblings_at(reader, retirement_key(domain), time_ms):
             table.retire(domain)
         key = Key(domain, f"domains/{domain}", AUTHORITY)
         siblings = await siblings_at(reader, key, time_ms)
         if siblings:
             table.put(pick_winner(key, siblings, state.rank).body())
-        elif present is not None and not present.parent and not state.siblings(key):
-            table.put(present)
+        elif current_record is not None and not current_record.parent and not state.siblings(key):
+            table.put(current_record)
     return table
 
 
 async def siblings_at(
-    reader: PastReader, key: Key, time_ms: int, later: Siblings = (), undone: Dot | None = None
+    reader: HistoryReader, key: Key, time_ms: int, later: Siblings = (), undone: Dot | None = None
 ) -> Siblings:
-    """Returns the concurrent values of a key that had been committed here by a given time, without the write `undone`.
-    The search begins at the values `later`, or else at the present ones. Raises `OutOfReach` or `LogError`.
+    """Returns a key's concurrent values as of `time_ms`.
+
+    Args:
+        reader: The event source.
+        key: The key to look up.
+        time_ms: The local commit time, in ms since the epoch.
+        later: The values from which to search backwards. Defaults to the current values.
+        undone: A write to treat as if it had never happened.
+
+    Raises:
+        ReadLimitExceeded: If the history is too long.
+        LogError: If the log cannot be read.
     """
     current = later or reader.present.siblings(key)
     by_dot = {write.dot: write for write in current if write.dot != undone}
@@ -375,28 +413,32 @@ async def siblings_at(
     writes: list[Write] = []
     while pending:
         ref = pending.pop()
-        at_ms = reader.time_ms(ref)
-        if at_ms is not None and at_ms <= time_ms and ref.dot in by_dot:
+        commit_ms = reader.time_ms(ref)
+        if commit_ms is not None and commit_ms <= time_ms and ref.dot in by_dot:
             writes.append(by_dot[ref.dot])
             continue
-        if len(visited) % KEYS_PER_SLICE == 0:  # Reads from memory do not wait.
+        if len(visited) % KEYS_PER_SLICE == 0:  # Cached reads never yield to the event loop.
             await asyncio.sleep(0)
-        past = await reader.event(ref)
-        if past is None:
+        past_event = await reader.event(ref)
+        if past_event is None:
             continue
-        if past.time_ms <= time_ms and ref.dot != undone:
-            writes.append(past.write)
+        if past_event.time_ms <= time_ms and ref.dot != undone:
+            writes.append(past_event.write)
             continue
-        earlier = [p for p in replaced_by(ref, past.event) if p not in visited]
-        visited.update(earlier)
-        pending.extend(earlier)
+        predecessors = [
+            predecessor
+            for predecessor in replaced_by(ref, past_event.event)
+            if predecessor not in visited
+        ]
+        visited.update(predecessors)
+        pending.extend(predecessors)
     return joined(writes)
 
 
 def _node_and_policy_keys(
-    state: FederationState, subjects: Sequence[str], above: Iterable[str]
+    state: FederationState, subjects: Sequence[str], ancestors: Iterable[str]
 ) -> list[Key]:
-    """Returns the keys of nodes, in every domain they lived in, and of what some domains judge them by."""
+    """Returns the nodes' keys in every domain that they have belonged to, plus the governing keys of `ancestors`."""
     keys = [
         Key(domain, subject, aspect)
         for subject in subjects
@@ -404,22 +446,22 @@ def _node_and_policy_keys(
         for aspect in NODE_ASPECTS
     ]
     keys += (key for subject in subjects for key in hardware.entry_keys(state, subject))
-    for domain in above:
+    for domain in ancestors:
         keys += (*governing_keys(state, domain), *hardware.domain_keys(state, domain))
     return keys
 
 
 def governing_keys(state: FederationState, domain: str) -> list[Key]:
-    """Returns the keys of what a domain judges its nodes by."""
+    """Returns the keys of the policies, artifacts and trust records against which a domain's nodes are evaluated."""
     keys: list[Key] = [Key(domain, f"domains/{domain}", SUPPLY_POLICY), trust_key(domain)]
     keys += policy_keys(state, domain)
     for collection in ("artifacts", "releases", "revocations"):
         for subject in state.subjects_of(domain, collection):
-            keys += (Key(domain, subject, each) for each in state.table.peek(domain, subject))
+            keys += (Key(domain, subject, aspect) for aspect in state.table.peek(domain, subject))
     return keys
 
 
-def past_time_ms(request: Any) -> int:
+def parse_as_of_time_ms(request: Any) -> int:
     """Returns the `as_of_time` of a request, in ms since the epoch. Raises `InvalidWrite` if it is in the future."""
     time_ms: int = request.as_of_time.ToMilliseconds()
     if time_ms > wall_clock_ms():
@@ -427,26 +469,28 @@ def past_time_ms(request: Any) -> int:
     return time_ms
 
 
-def too_far(message: str) -> ServiceError:
-    """Returns the refusal of a time that cannot be read back."""
+def history_unavailable_error(message: str) -> ServiceError:
+    """Returns the error for a time whose state cannot be reconstructed."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
         "HISTORY_UNAVAILABLE",
-        f"{message}; ask for a later time",
+        f"{message}; specify a later time",
     )
 
 
-def too_wide(limit: str, instead: str = "single nodes by GetNode") -> ServiceError:
-    """Returns the refusal of a question about too much of the past."""
+def query_too_large_error(
+    limit: str, instead: str = "individual nodes with GetNode"
+) -> ServiceError:
+    """Returns the error for a historical query that covers too many resources."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
         "HISTORY_QUERY_TOO_LARGE",
-        f"more than {limit} may have been in these domains then; ask for a domain below them, or for {instead}",
+        f"the historical query may cover more than {limit}; query a child domain or {instead}",
     )
 
 
-def freshness_at(replica: Replica, facts: PastFacts, time_ms: int) -> Freshness:
-    """Returns the freshness of an answer about a past time, from the facts of that time."""
+def freshness_at(replica: Replica, facts: HistoricalView, time_ms: int) -> Freshness:
+    """Returns the data freshness as it was at `time_ms`, computed from the historical view."""
     own_domain = replica.config.controller.domain
     unread_ms = max(0, time_ms - current_freshness(replica).known_ms)
     return Freshness(replica.state, own_domain, time_ms, past=facts, log_age_ms=unread_ms)
@@ -454,14 +498,17 @@ def freshness_at(replica: Replica, facts: PastFacts, time_ms: int) -> Freshness:
 
 async def columns_at(
     replica: Replica, domains: Iterable[str], time_ms: int
-) -> tuple[PastFacts, NodeColumns]:
-    """Returns facts and columns of the nodes that some domains may have had then. Raises `ServiceError`, `LogError`."""
+) -> tuple[HistoricalView, NodeColumns]:
+    """Returns a view and a node index for the nodes that may have been in `domains` at `time_ms`.
+
+    Raises `ServiceError` or `LogError`.
+    """
     subjects = list(
         dict.fromkeys(s for domain in domains for s in replica.state.subjects_of(domain, "nodes"))
     )
     if len(subjects) > MAX_PAST_NODES:
-        raise too_wide(f"{MAX_PAST_NODES} nodes")
-    facts = await facts_at(replica, subjects, time_ms, ahead=True)
+        raise query_too_large_error(f"{MAX_PAST_NODES} nodes")
+    facts = await nodes_at(replica, subjects, time_ms, ahead=True)
     columns, analyzer = NodeColumns(facts), DriftAnalyzer(facts, time_ms)
     for number, subject in enumerate(subjects, 1):
         node = find_node(facts, subject)

@@ -1,6 +1,6 @@
-"""Adds the comments of the proto files to gRPC server reflection, so that `grpcurl describe` shows them.
+"""Adds proto comments to gRPC server reflection, so that `grpcurl describe` shows them.
 
-Generated modules contain no comments. The build stores all proto files with their source info next to the modules.
+Generated modules contain no comments, so the build stores a descriptor set with source info next to them.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 
 
 @cache
-def _described() -> dict[str, FileDescriptorProto]:
-    """Returns the proto files of this project by name. They are read on the first call."""
+def _load_descriptors() -> dict[str, FileDescriptorProto]:
+    """Loads the project's file descriptors, including comments, keyed by file name."""
     data = (files("souverix") / "contract.binpb").read_bytes()
     return {file.name: file for file in FileDescriptorSet.FromString(data).file}
 
 
-class DescribedFile:
+class CommentedFile:
     """A file descriptor in the form that the reflection service reads."""
 
     def __init__(self, file: FileDescriptor) -> None:
@@ -30,29 +30,29 @@ class DescribedFile:
         self.name = file.name
 
     @property
-    def dependencies(self) -> Iterator[DescribedFile]:
+    def dependencies(self) -> Iterator[CommentedFile]:
         """Returns the files that this file imports."""
-        return map(DescribedFile, self._file.dependencies)
+        return map(CommentedFile, self._file.dependencies)
 
     def CopyToProto(self, proto: FileDescriptorProto) -> None:  # noqa: N802 named by protobuf
-        """Fills a message with the file. Files of this project include their comments."""
-        described = _described().get(self.name)
-        if described is not None:
-            proto.CopyFrom(described)
+        """Copies the descriptor into `proto`, including comments for this project's files."""
+        descriptor = _load_descriptors().get(self.name)
+        if descriptor is not None:
+            proto.CopyFrom(descriptor)
         else:
             self._file.CopyToProto(proto)
 
 
-class DescribedPool:
-    """The default descriptor pool, with comments in the files."""
+class CommentedPool:
+    """Wraps the default descriptor pool to return files with their comments."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(descriptor_pool.Default(), name)
 
-    def FindFileByName(self, name: str) -> DescribedFile:  # noqa: N802 named by protobuf
-        """Raises `KeyError`."""
-        return DescribedFile(descriptor_pool.Default().FindFileByName(name))
+    def FindFileByName(self, name: str) -> CommentedFile:  # noqa: N802 named by protobuf
+        """Returns the file with this name. Raises `KeyError`."""
+        return CommentedFile(descriptor_pool.Default().FindFileByName(name))
 
-    def FindFileContainingSymbol(self, symbol: str) -> DescribedFile:  # noqa: N802 named by protobuf
-        """Raises `KeyError`."""
-        return DescribedFile(descriptor_pool.Default().FindFileContainingSymbol(symbol))
+    def FindFileContainingSymbol(self, symbol: str) -> CommentedFile:  # noqa: N802 named by protobuf
+        """Returns the file that defines `symbol`. Raises `KeyError`."""
+        return CommentedFile(descriptor_pool.Default().FindFileContainingSymbol(symbol))

@@ -1,4 +1,4 @@
-"""Checks and normalises the fields of every request before a handler sees them, by their types and names."""
+"""Generic validation and normalisation of request fields, based on their types and names."""
 
 from __future__ import annotations
 
@@ -16,25 +16,28 @@ from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidField
 from federation.events.invalid_values import is_valid_duration, is_valid_timestamp
 
-#: The proto package that clients call. Agents and controllers negotiate their capabilities instead.
+#: Unknown fields are rejected only in this client-facing package. Agents and controllers negotiate capabilities
+#: instead.
 _CLIENT_PACKAGE = "souverix.v1"
 
 _TIMESTAMP = "google.protobuf.Timestamp"
 _DURATION = "google.protobuf.Duration"
 
-#: Fields that hold the id of a domain or a node, by collection. They also accept names in that collection.
-_REFERENCES: Final = {
+#: Fields that contain a domain or node ID, by collection prefix. They also accept full resource names.
+_ID_FIELDS: Final = {
     "domains/": ("domain", "for_domain", "from_domain", "to_domain", "parent", "durable_at"),
     "nodes/": ("node", "nodes", "from_node", "to_node"),
 }
-_COLLECTION_OF: Final = {field: name for name, fields in _REFERENCES.items() for field in fields}
+_COLLECTION_BY_FIELD: Final = {
+    field: name for name, fields in _ID_FIELDS.items() for field in fields
+}
 
 
-def check_known(request: Message) -> None:
-    """Raises `ServiceError` if a client's request has fields that this controller does not know.
+def reject_unknown_fields(request: Message) -> None:
+    """Raises `ServiceError` if a client request has unknown top-level fields.
 
-    Ignoring them could turn a dry run into a change, or a query of the past into one of the present. Unknown fields of
-    a resource in the request are data: they are stored and passed on.
+    Ignoring them could turn a dry run into a real change, or a historical query into a current one. Unknown fields
+    inside a resource are treated as data, and are stored and replicated.
     """
     unknown = UnknownFieldSet(request)
     if unknown and request.DESCRIPTOR.file.package == _CLIENT_PACKAGE:
@@ -42,45 +45,45 @@ def check_known(request: Message) -> None:
         raise ServiceError(
             grpc.StatusCode.UNIMPLEMENTED,
             "FIELDS_UNKNOWN",
-            f"{request.DESCRIPTOR.name} has fields that this controller does not know (numbers: {numbers}): it is of "
-            "an earlier release than the caller; nothing was done",
+            f"{request.DESCRIPTOR.name} has unknown fields (numbers: {numbers}) because the "
+            "controller is older than the client; the request was not executed",
         )
 
 
 def check_times(message: Message, path: str = "") -> None:
-    """Raises `InvalidWrite` if a message holds a Timestamp or Duration out of range, at any depth.
+    """Raises `InvalidWrite` if a message contains an out-of-range Timestamp or Duration at any depth.
 
-    Protobuf carries any number of seconds, but its own conversions fail on values out of range.
+    The wire format allows any number of seconds, but protobuf's conversion methods fail on such values.
     """
-    kinds = _timed_fields(message.DESCRIPTOR)
+    kinds = _time_fields(message.DESCRIPTOR)
     for field, value in message.ListFields() if kinds else ():
         kind = kinds.get(field.name)
         if kind is None:
             continue
         name = f"{path}{field.name}"
-        for each in value if field.is_repeated else (value,):
+        for element in value if field.is_repeated else (value,):
             if kind == _TIMESTAMP:
-                if not is_valid_timestamp(each):
-                    raise InvalidField(name, "is not a time between the years 1 and 9999")
+                if not is_valid_timestamp(element):
+                    raise InvalidField(name, "must be a time between the years 1 and 9999")
             elif kind == _DURATION:
-                if not is_valid_duration(each):
-                    raise InvalidField(name, "is not a duration of at most 10,000 years")
+                if not is_valid_duration(element):
+                    raise InvalidField(name, "must be a valid duration of at most 10,000 years")
             else:
-                check_times(each, f"{name}.")
+                check_times(element, f"{name}.")
 
 
 @cache
-def _timed_fields(kind: Descriptor) -> dict[str, str]:
-    """Returns the fields of a type that are times or may contain some, with the names of their types."""
+def _time_fields(kind: Descriptor) -> dict[str, str]:
+    """Maps each field that is or may contain a Timestamp or Duration to its type name."""
     return {
         field.name: field.message_type.full_name
         for field in kind.fields
-        if field.message_type is not None and _holds_times(field.message_type)
+        if field.message_type is not None and _contains_time_fields(field.message_type)
     }
 
 
-def _holds_times(kind: Descriptor) -> bool:
-    """Tells whether messages of a type are times or may contain some, other than in maps."""
+def _contains_time_fields(kind: Descriptor) -> bool:
+    """Returns whether a message type is or may contain a Timestamp or Duration, ignoring maps."""
     seen, pending = {kind.full_name}, [kind]
     while pending:
         descriptor = pending.pop()
@@ -95,22 +98,22 @@ def _holds_times(kind: Descriptor) -> bool:
 
 
 class _EnumField(NamedTuple):
-    """A field that is an enum, or holds messages with enums."""
+    """An enum field, or a message field that contains enums."""
 
     name: str
     is_repeated: bool
-    #: Where it is in the request, such as "node.spec.kind".
+    #: The field's path in the request, such as "node.spec.kind".
     path: str
     #: The names of the enum's values, by number.
     values: Mapping[int, str]
-    #: The fields of the messages. Empty for an enum.
+    #: The nested fields of a message field. Empty for an enum field.
     below: tuple[_EnumField, ...]
 
 
 def check_enums(request: Message) -> None:
-    """Raises `InvalidWrite` if a write gives an enum a number that this controller does not know.
+    """Raises `InvalidWrite` if a request contains an unknown enum value, which protobuf itself allows.
 
-    Protobuf carries any number. Output-only fields are not checked: other controllers may know more values.
+    Output-only fields are not checked, because they may contain values from a newer controller.
     """
     _check_enums(request, _enum_fields(request.DESCRIPTOR))
 
@@ -119,8 +122,8 @@ def _check_enums(message: Message, fields: tuple[_EnumField, ...]) -> None:
     for name, is_repeated, path, values, below in fields:
         if below:
             if is_repeated:
-                for each in getattr(message, name):
-                    _check_enums(each, below)
+                for element in getattr(message, name):
+                    _check_enums(element, below)
             elif message.HasField(name):
                 _check_enums(getattr(message, name), below)
             continue
@@ -133,7 +136,7 @@ def _check_enums(message: Message, fields: tuple[_EnumField, ...]) -> None:
 
 @cache
 def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
-    """Returns the fields of a type that are or hold enums, except maps and output-only fields."""
+    """Returns the fields that are or contain enums, excluding maps and output-only fields."""
     enum_fields = []
     for field in kind.fields:
         path, inner = f"{prefix}{field.name}", field.message_type
@@ -145,7 +148,7 @@ def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
         if field.enum_type is not None:
             values = {value.number: value.name for value in field.enum_type.values}
         elif inner is not None and not inner.GetOptions().map_entry:
-            # Google's types have no enums of ours, and some contain themselves.
+            # Skip the well-known types. They contain no Souverix enums, and some are recursive.
             below = (
                 () if inner.file.package == "google.protobuf" else _enum_fields(inner, f"{path}.")
             )
@@ -155,35 +158,36 @@ def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
 
 
 def names_to_ids(message: Any, *, nested: bool = True) -> None:
-    """Replaces resource names by plain ids ("domains/a1" by "a1") in fields that hold ids, also in the messages that a
-    request holds. So clients can send back what a reply returned.
+    """Converts resource names to plain IDs ("domains/a1" to "a1") in a request and its direct submessages.
+
+    This lets clients pass a name from a response in a field that expects an ID.
     """
     for name, collection, is_repeated in _id_fields(message.DESCRIPTOR):
         value = getattr(message, name)
         if is_repeated:
-            value[:] = [each.removeprefix(collection) for each in value]
+            value[:] = [element.removeprefix(collection) for element in value]
         elif value.startswith(collection):
             setattr(message, name, value.removeprefix(collection))
     for name, is_repeated in _messages_with_ids(message.DESCRIPTOR) if nested else ():
         if is_repeated or message.HasField(name):
             value = getattr(message, name)
-            for each in value if is_repeated else (value,):
-                names_to_ids(each, nested=False)
+            for element in value if is_repeated else (value,):
+                names_to_ids(element, nested=False)
 
 
 @cache
 def _id_fields(kind: Descriptor) -> tuple[tuple[str, str, bool], ...]:
-    """Returns the fields of a type that hold ids: name, collection, and whether the field is repeated."""
+    """Returns (name, collection prefix, is repeated) for every ID field of a message type."""
     return tuple(
-        (field.name, _COLLECTION_OF[field.name], field.is_repeated)
+        (field.name, _COLLECTION_BY_FIELD[field.name], field.is_repeated)
         for field in kind.fields
-        if field.name in _COLLECTION_OF and field.type == FieldDescriptor.TYPE_STRING
+        if field.name in _COLLECTION_BY_FIELD and field.type == FieldDescriptor.TYPE_STRING
     )
 
 
 @cache
 def _messages_with_ids(kind: Descriptor) -> tuple[tuple[str, bool], ...]:
-    """Returns the fields of a type that hold messages with ids: name, and whether the field is repeated."""
+    """Returns (name, is repeated) for every submessage field that contains ID fields."""
     return tuple(
         (field.name, field.is_repeated)
         for field in kind.fields

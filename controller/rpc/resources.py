@@ -1,8 +1,8 @@
-"""Handles create, get, list, watch, update and delete for all kinds of resources (`controller/fleet/resource.py`).
+"""Generic create, get, list, watch, update and delete handlers for resources (`controller/fleet/resource.py`).
 
-A subclass names its kind, and adds what is special about it. The messages have the fields that the contract uses
-everywhere: `domain`, `{resource}_id`, `spec`, `name`, `etag`, `update_mask`, `resume_token`.
-docs/develop/add-a-resource.md shows how to add a kind of resource.
+A subclass sets `kind` and overrides hooks for kind-specific behaviour. Its messages must use the API's standard fields:
+`domain`, `{resource}_id`, `spec`, `name`, `etag`, `update_mask` and `resume_token`. See docs/develop/add-a-resource.md
+for how to add a resource kind.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from controller.fleet.twin.fields import check_id, check_labels, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.rules.table import RULES
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Handler, Part
@@ -41,18 +41,20 @@ M = TypeVar("M", bound=Message)
 
 
 class ResourceMethods(Part, Generic[M]):
-    """The standard methods of one kind of resource."""
+    """The standard API methods for one resource kind."""
 
     kind: ClassVar[ResourceKind[Any]]
 
     @property
     def needs_authority(self) -> bool:
-        """Whether writes go to the master-of-record. Any controller may make those that need no autonomy flag."""
+        """Whether writes are forwarded to the master-of-record. False for kinds that require no autonomy flag."""
         rule = RULES.get(self.kind.aspect)
         return rule is None or bool(rule.permissions)
 
     def handler(self, method: str) -> Handler | None:
-        """Returns the handler of a standard method, such as "CreatePolicy", or of one that the subclass adds."""
+        """Returns the handler for a standard method, such as "CreatePolicy", or for a method defined by the
+        subclass.
+        """
         handler = super().handler(method)
         noun = self.kind.message.DESCRIPTOR.name
         plural = f"{noun[:-1]}ies" if noun[-1] == "y" and noun[-2] != "e" else f"{noun}s"
@@ -63,23 +65,23 @@ class ResourceMethods(Part, Generic[M]):
             return getattr(self, method.removesuffix(plural).lower(), None)
         return handler
 
-    # What a subclass may add.
+    # Hooks for subclasses.
 
     def check(self, spec: Any) -> None:
-        """Checks a spec. Raises `InvalidWrite`."""
+        """Validates a spec. Raises `InvalidWrite`."""
 
     def keep(self, request: Any, old: Any, new: Any) -> None:
-        """Puts back into a changed spec what an update must not remove unasked."""
+        """Copies values from `old` to `new` that an update must not remove implicitly."""
 
     def complete(self, resource: M, facts: Facts, subject: str) -> None:
-        """Fills the fields of a resource that are computed."""
+        """Populates a resource's computed fields."""
 
     def matches(self, request: Any, resource: M) -> bool:
-        """Tells whether a list or a watch shows the resource."""
+        """Returns whether the resource matches a list or watch request."""
         return True
 
     def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
-        """Returns the names of all resources that a list or a watch may show, in order."""
+        """Returns the sorted names of all resources that may match a list or watch request."""
         return self.kind.names_in(self._state, scope.domains())
 
     def subject_of(self, key: Key) -> str:
@@ -93,22 +95,24 @@ class ResourceMethods(Part, Generic[M]):
     # The standard methods.
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Creates a resource. The id of a deleted one can be used again.
+        """Creates a resource. The ID of a deleted resource can be reused.
 
-        Raises `InvalidField` without a spec, and `AlreadyExists` if the id is in use.
+        Raises `InvalidField` if the spec is missing, and `AlreadyExists` if the ID is in use.
         """
         domain = check_id(request.domain, "domain")
         field = f"{self._field_of(create_response(request))}_id"
         subject = self.kind.subject(check_id(getattr(request, field), field))
         if not request.HasField("spec"):
-            raise InvalidField("spec", "is required: it is the whole value")
+            raise InvalidField("spec", "is required")
         self._validate(request.spec)
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
             if exists(context.proposal, domain, subject):
                 name = self.kind.name(domain, subject)
-                raise AlreadyExists(f"{name} exists; change it, or choose another id", subject=name)
+                raise AlreadyExists(
+                    f"{name} already exists; update it or choose another ID", subject=name
+                )
             now = timestamp(context.proposal.wall_ms)
             context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
             context.write(domain, subject, self.kind.aspect, request.spec)
@@ -116,18 +120,18 @@ class ResourceMethods(Part, Generic[M]):
         return await self.write(request, caller, domain, subject, decide)
 
     async def update(self, request: Any, caller: Caller) -> Any:
-        """Changes the fields of the spec that the request names or sets."""
-        changed = getattr(request, self._field_of(request))
-        self.kind.named(changed.name)
-        mask = masks_below(request, changed, "spec")["spec"]
+        """Updates the spec fields in the update mask, or the populated fields if there is no mask."""
+        resource = getattr(request, self._field_of(request))
+        self.kind.named(resource.name)
+        mask = masks_below(request, resource, "spec")["spec"]
 
         def apply(context: WriteContext, old: Any) -> Any:
-            new = apply_update_mask(mask, old, changed.spec)
+            new = apply_update_mask(mask, old, resource.spec)
             self.keep(request, old, new)
             self._validate(new)
             return new
 
-        return await self.replace(request, caller, changed, apply)
+        return await self.replace(request, caller, resource, apply)
 
     async def delete(self, request: Any, caller: Caller) -> Any:
         """Deletes a resource."""
@@ -151,28 +155,28 @@ class ResourceMethods(Part, Generic[M]):
 
     async def list(self, request: Any, caller: Caller) -> Any:
         """Returns a page of resources, ordered by name."""
-        view = _View(self, self._replica, request)
-        return listed(request, view.items(), view.show)
+        view = _ResourceView(self, self._replica, request)
+        return paginate(request, view.items(), view.show)
 
     async def watch(self, request: Any, caller: Caller) -> AsyncIterator[Any]:
         """Yields all resources, then every change."""
-        view, replica = _View(self, self._replica, request), self._replica
+        view, replica = _ResourceView(self, self._replica, request), self._replica
         response = type(create_response(request))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         async for step in watch.steps(request.resume_token):
             yield reply_of(step, response)
 
-    # For methods that a subclass adds.
+    # Helpers for custom methods in subclasses.
 
     def read(self, facts: Facts, domain: str, subject: str) -> M | None:
-        """Returns a resource with all its fields, or None if it does not exist here."""
+        """Returns a resource including its computed fields, or None if it does not exist."""
         resource: M | None = self.kind.read(facts, domain, subject)
         if resource is not None:
             self.complete(resource, facts, subject)
         return resource
 
     def required(self, name: str) -> M:
-        """Returns the resource with this name. Raises `InvalidWrite`, `NotFound`."""
+        """Returns the resource with this name. Raises `InvalidWrite` or `NotFound`."""
         domain, subject = self.kind.named(name)
         resource = self.read(self._state, domain, subject)
         if resource is None:
@@ -180,17 +184,17 @@ class ResourceMethods(Part, Generic[M]):
         return resource
 
     async def replace(
-        self, request: Any, caller: Caller, named: Any, change: Callable[[WriteContext, Any], Any]
+        self, request: Any, caller: Caller, target: Any, change: Callable[[WriteContext, Any], Any]
     ) -> Any:
-        """Replaces the value of the resource in `named.name`, if it still has the etag in `named.etag`.
+        """Replaces the value of the resource `target.name`, provided that its etag still matches `target.etag`.
 
-        `change` returns the new value, and may raise a core error to refuse the write.
+        `change` computes the new value from the current value, and may raise a `FederationError` to reject the write.
         """
-        domain, subject = self.kind.named(named.name)
+        domain, subject = self.kind.named(target.name)
 
         def decide(context: WriteContext) -> None:
-            present = self._current_value(context.proposal, domain, subject, named.etag)
-            context.write(domain, subject, self.kind.aspect, change(context, present))
+            current_value = self._current_value(context.proposal, domain, subject, target.etag)
+            context.write(domain, subject, self.kind.aspect, change(context, current_value))
 
         return await self.write(request, caller, domain, subject, decide)
 
@@ -204,12 +208,15 @@ class ResourceMethods(Part, Generic[M]):
         *,
         needs_authority: bool = True,
     ) -> Any:
-        """Makes a write, and returns its response with the resource. `needs_authority=False` makes it here."""
+        """Commits the writes made by `decide` and returns a response that contains the resource.
 
-        def show(facts: Facts, reply: Any) -> None:
+        With `needs_authority=False`, the write is committed locally instead of being forwarded to the master-of-record.
+        """
+
+        def fill_response(facts: Facts, reply: Any) -> None:
             field = self._field_of(reply)
             resource = self.read(facts, domain, subject) if field else None
-            # After a repeated request, the resource may be deleted.
+            # If this is a retry, the resource may have been deleted since the original request.
             if resource is not None:
                 getattr(reply, field).CopyFrom(resource)
 
@@ -222,17 +229,17 @@ class ResourceMethods(Part, Generic[M]):
             domain,
             name,
             decide,
-            show,
+            fill_response,
             needs_authority=needs_authority,
         )
 
     def _validate(self, spec: Any) -> None:
-        """Checks a spec, with the labels that each kind of resource can have. Raises `InvalidWrite`."""
+        """Validates the spec's labels and runs the kind-specific checks. Raises `InvalidWrite`."""
         check_labels(getattr(spec, "labels", {}), "spec")
         self.check(spec)
 
     def _current_value(self, facts: Facts, domain: str, subject: str, etag: str) -> Any:
-        """Returns the present value. Raises `NotFound`, `EtagMismatch`."""
+        """Checks the etag and returns the current value. Raises `NotFound` or `EtagMismatch`."""
         if not self.kind.exists(facts, domain, subject):
             raise self.kind.missing(domain, subject)
         check_etag(etag, self.kind.etag(facts, domain, subject), self.kind.name(domain, subject))
@@ -240,16 +247,21 @@ class ResourceMethods(Part, Generic[M]):
         return self.kind.message().spec if current is None else current
 
     def _field_of(self, message: Message) -> str:
-        """Returns the name of the field that holds resources of this kind, or an empty text."""
+        """Returns the name of the field in `message` that has this resource type, or an empty string."""
         kind = self.kind.message.DESCRIPTOR.full_name
         fields = message.DESCRIPTOR.fields
         return next(
-            (f.name for f in fields if f.message_type and f.message_type.full_name == kind), ""
+            (
+                field.name
+                for field in fields
+                if field.message_type and field.message_type.full_name == kind
+            ),
+            "",
         )
 
 
-class _View(Generic[M]):
-    """The resources that a list or a watch shows, by name. Raises `InvalidWrite` or `NotFound`."""
+class _ResourceView(Generic[M]):
+    """The resources selected by a list or watch request. The constructor raises `InvalidWrite` or `NotFound`."""
 
     def __init__(self, methods: ResourceMethods[M], replica: Replica, request: Any) -> None:
         self._methods = methods
@@ -270,7 +282,7 @@ class _View(Generic[M]):
                 yield kind.name(key.domain, subject)
 
     def keys(self, item: str) -> Sequence[Key]:
-        """Returns the keys that hold a resource."""
+        """Returns the keys under which a resource is stored."""
         return self._methods.keys(*_split_name(item))
 
     def show(self, item: str) -> M | None:
@@ -282,6 +294,6 @@ class _View(Generic[M]):
 
 
 def _split_name(name: str) -> tuple[str, str]:
-    """Splits a resource name into domain and subject, without the validation that names in requests get."""
+    """Splits a trusted resource name into domain and subject, without validation."""
     _, domain, subject = name.split("/", 2)
     return domain, subject

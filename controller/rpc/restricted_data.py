@@ -1,4 +1,4 @@
-"""Enforces the data policies of domains (`DomainSpec.restricted_data`) on callers."""
+"""Enforces domain data policies (`DomainSpec.restricted_data`) on API callers."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from souverix.v1 import data_policy_pb2, node_pb2
 
 
 def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKind) -> None:
-    """Raises `DataRestricted` if this controller's domain keeps such data from the domain that issued the caller's identity.
+    """Raises `DataRestricted` if a data policy withholds `kind` from the domain that issued the caller's identity.
 
-    Callers without a certificate or token are not refused: they only exist on loopback.
+    Unauthenticated callers are allowed, because they can only connect over loopback.
     """
     own_domain, issuer = replica.config.controller.domain, caller.issued_by
     restricted_by = restricting_domain(replica.state, kind, own_domain, issuer) if issuer else ""
     if restricted_by:
         label = enum_name(data_policy_pb2.DataKind.DESCRIPTOR, kind).lower()
         raise DataRestricted(
-            f"{label} are kept in {restricted_by} by its data policy, and {caller.principal} belongs to {issuer}: "
-            f"use a certificate or token of {restricted_by}",
+            f"{label} are restricted to domain {restricted_by} by a data policy, but "
+            f"{caller.principal} belongs to domain {issuer}; use a certificate or token from "
+            f"{restricted_by}",
             principal=caller.principal,
             domain=restricted_by,
         )
 
 
 def redact_restricted_data(state: FederationState, node: node_pb2.Node, caller: Caller) -> None:
-    """Removes the observations of a node from the reply to a forwarded write, if they must not reach its client."""
+    """Removes a node's observations from the response to a forwarded write if a data policy requires it."""
     for controller in caller.via:
         reader = state.authority.domain_served_by(controller) or ""
         restricted_by = restricting_domain(state, OBSERVATIONS, node.domain, reader)

@@ -16,7 +16,7 @@ from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.readmodel.subset import ROWS_PER_SLICE
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import columns_at, freshness_at, past_time_ms
+from controller.rpc.past import columns_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.scopes import asks_for_past
 from federation.errors import InvalidWrite
 
@@ -51,7 +51,7 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
     matches = _filter_of(request)
     facts: Facts
     if asks_for_past(request):
-        time_ms = past_time_ms(request)
+        time_ms = parse_as_of_time_ms(request)
         past, columns = await columns_at(replica, domains, time_ms)
         facts, freshness = past, freshness_at(replica, past, time_ms)
     else:

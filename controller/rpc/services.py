@@ -20,8 +20,8 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.replica.replica import Replica
-from controller.rpc.calls import RefusalAudit, caller_of, kind_of_call
-from controller.rpc.request_fields import check_known, check_times
+from controller.rpc.calls import RejectionAudit, get_caller, rpc_type_name
+from controller.rpc.request_fields import check_times, reject_unknown_fields
 from controller.rpc.token_anchors import TokenAnchors
 from federation.errors import FederationError
 
@@ -89,17 +89,17 @@ def _rpc_handler(method: MethodDescriptor, handler: Any) -> grpc.RpcMethodHandle
     if method.server_streaming:
 
         async def stream(request: Any, context: Any) -> AsyncIterator[Message]:
-            async for response in handler(request, caller_of(context)):
+            async for response in handler(request, get_caller(context)):
                 yield response
 
         call: Any = stream
     else:
 
         async def unary(request: Any, context: Any) -> Message:
-            return await handler(request, caller_of(context))
+            return await handler(request, get_caller(context))
 
         call = unary
-    kind = kind_of_call(method.client_streaming, method.server_streaming)
+    kind = rpc_type_name(method.client_streaming, method.server_streaming)
     return getattr(grpc, f"{kind}_rpc_method_handler")(
         call,
         request_deserializer=message_factory.GetMessageClass(method.input_type).FromString,
@@ -115,7 +115,7 @@ def _encoded(response: Message | bytes) -> bytes:
 class LocalCalls:
     """Executes writes that other controllers forwarded, with the same handlers that serve clients."""
 
-    def __init__(self, audit: RefusalAudit, authorizer: Authorizer, services: Services) -> None:
+    def __init__(self, audit: RejectionAudit, authorizer: Authorizer, services: Services) -> None:
         self._audit = audit
         self._authorizer = authorizer
         self._services = services
@@ -153,7 +153,7 @@ class LocalCalls:
                 "MALFORMED",
                 f"the request of {method} is malformed",
             ) from error
-        check_known(parsed)
+        reject_unknown_fields(parsed)
         try:
             check_times(parsed)
             self._authorizer.admit(method, parsed, caller)

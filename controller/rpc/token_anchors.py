@@ -20,7 +20,7 @@ from controller.auth.caller import Caller
 from controller.eventlog.errors import HashUnknown
 from controller.eventlog.port import Head
 from controller.replica.replica import Replica
-from controller.rpc.paging import bad_token
+from controller.rpc.paging import invalid_token_error
 from controller.rpc.watching import token_expired
 
 _ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9]{1,20}\.([0-9]{1,20})\.[0-9a-f]+)")
@@ -59,7 +59,7 @@ class TokenAnchors:
         """Returns the token without its anchor."""
         match = _ANCHORED_TOKEN.fullmatch(token)
         if match is None:
-            raise bad_token("resume_token")
+            raise invalid_token_error("resume_token")
         position, anchor, next_offset = match.groups()
         if anchor != self._current_anchor() and anchor != await self._anchor_at(int(next_offset)):
             raise token_expired(

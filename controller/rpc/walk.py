@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Iterable
 
 from controller.auth.authorizer import DomainVisibility
 from controller.readmodel.lineage import EventRef, seen_by
-from controller.rpc.past import PastEvent, PastReader
+from controller.rpc.past import HistoricalEvent, HistoryReader
 
 
 class Walk:
@@ -17,7 +17,7 @@ class Walk:
     """
 
     def __init__(
-        self, reader: PastReader, starts: Iterable[EventRef], sees: DomainVisibility
+        self, reader: HistoryReader, starts: Iterable[EventRef], sees: DomainVisibility
     ) -> None:
         self._reader = reader
         self._sees = sees
@@ -30,7 +30,7 @@ class Walk:
         """Returns the places at which the walk continues."""
         return [ref for _, ref in self._heap]
 
-    async def events(self) -> AsyncGenerator[PastEvent, None]:
+    async def events(self) -> AsyncGenerator[HistoricalEvent, None]:
         """Yields events back to the log's start; `pending` never includes them. Raises `OutOfReach` or `LogError`."""
         while self._heap:
             event = await self._reader.event(self._heap[0][1])

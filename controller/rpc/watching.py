@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import Changes, Subscription
-from controller.rpc.paging import encode_token, query_digest, read_token
+from controller.rpc.paging import decode_token, encode_token, query_digest
 from federation.events.aspects import RETIREMENT
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.retirement import retirement_key
@@ -244,7 +244,7 @@ def resume_position(token: str, query: str, kind: type[T], known: Container[T] |
     `query` is the digest of the watch. `known` holds the positions that can be resumed from; None: any. Raises
     `InvalidWrite` or `ServiceError`.
     """
-    token_query, position = read_token(token, "resume_token", kind)
+    token_query, position = decode_token(token, "resume_token", kind)
     if token_query != query or (known is not None and position not in known):
         raise token_expired(
             "resume_token is too old, or belongs to another log or process or to a watch with other fields"

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from controller.config.file import load_config
 from controller.config.named_files import list_referenced_files
 from controller.features.enrollment.renewal import ISSUES_BURST
-from controller.pki.key_store import AUTHORITY, KeyStore
+from controller.pki.key_store import CA_ENTRY, KeyStore
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.trust import renewal
 from souverix.trust.authority import new_request
@@ -134,7 +134,7 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
     wait_until(lambda: renew(federation, nodes[0]), "a renewal")
     run_controller(*join, "--ca-key", str(hsm.uri("zone")))
     for domain in ("global", "zone"):
-        assert b"PRIVATE KEY" not in store_of(federation, domain).shared.entries[AUTHORITY]
+        assert b"PRIVATE KEY" not in store_of(federation, domain).shared.entries[CA_ENTRY]
 
     controller = federation.processes["global/r1"]
     wait_until(lambda: renew(federation, nodes[1]), "a renewal")

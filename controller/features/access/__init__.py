@@ -11,8 +11,8 @@ from controller.features.access.monitoring import CertificateExpiry, RevokedCall
 from controller.features.access.revocation_api import RevocationService
 from controller.fleet.attention.signals import CaKeySignal, CertificateSignal
 from controller.fleet.revocation.entries import RevokedCaller
-from controller.pki.held_certificates import HeldCertificates
-from controller.pki.own_renewal import OwnRenewal
+from controller.pki.held_certificates import CertificateInventory
+from controller.pki.own_renewal import ControllerCertificateRenewer
 from controller.replica.children import child_controllers
 from controller.rpc.host import Host
 from souverix.v1 import access_pb2, revocation_pb2
@@ -34,10 +34,12 @@ def install(host: Host) -> None:
     renewal = None
     # Separate files for certificate and key are those of another tool, which renews them.
     if host.issuer is not None and config.tls is not None and not config.tls.certificate:
-        renewal = OwnRenewal(host.issuer, authenticator.credentials, replica.keys.store)
+        renewal = ControllerCertificateRenewer(
+            host.issuer, authenticator.credentials, replica.keys.store
+        )
         host.run_always(renewal)
     children = partial(child_controllers, config, host.replica.state)
-    certificates = HeldCertificates(config, authenticator, renewal, children).current
+    certificates = CertificateInventory(config, authenticator, renewal, children).current
     host.signals.provide(CertificateSignal, certificates)
     host.add_gauges(CertificateExpiry(certificates).gauges)
     monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)

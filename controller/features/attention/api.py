@@ -28,8 +28,15 @@ from controller.fleet.twin.fields import check_id, check_text, id_in_name
 from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.paging import Page, PageBudget, bad_token, encode_token, page_of, query_digest
-from controller.rpc.past import past_time_ms
+from controller.rpc.paging import (
+    Page,
+    PageBudget,
+    encode_token,
+    invalid_token_error,
+    parse_page,
+    query_digest,
+)
+from controller.rpc.past import parse_as_of_time_ms
 from controller.rpc.services import Part
 from controller.rpc.watching import (
     BOOKMARK_INTERVAL_S,
@@ -62,14 +69,14 @@ class AttentionService(Part):
         self, request: attention_pb2.ListAttentionItemsRequest, caller: Caller
     ) -> attention_pb2.ListAttentionItemsResponse:
         """Returns a page of items, highest score first, now or as they were at a past time."""
-        page = page_of(request)
+        page = parse_page(request)
         item_filter = ItemFilter(self._replica, request)
         # All pages use the scores at the time of the first page, because scores grow while the client
         # reads.
         now_ms, after = _cursor(page)
         reader, is_past = self._reader, request.HasField("as_of_time")
         if is_past:
-            now_ms = past_time_ms(request)
+            now_ms = parse_as_of_time_ms(request)
             reader = await past_reader(self._replica, item_filter.domains(), now_ms)
         else:
             await self._feed.settle()
@@ -181,7 +188,7 @@ def _cursor(page: Page) -> tuple[int, tuple[float, str] | None]:
         now_ms, score, id_ = int(parts[0]), float(parts[1]), parts[-1]
         if len(parts) == 3 and 0 <= now_ms <= wall_clock_ms():
             return now_ms, (score, id_)
-    raise bad_token()
+    raise invalid_token_error()
 
 
 class ItemWatch:

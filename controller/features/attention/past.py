@@ -13,7 +13,7 @@ from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import weight_of
 from controller.features.attention.sources import FactSources
 from controller.replica.replica import Replica
-from controller.rpc.past import everything_at, freshness_at
+from controller.rpc.past import all_records_at, freshness_at
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
@@ -28,7 +28,7 @@ SOURCES_PER_SLICE = 16
 async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) -> ItemReader:
     """Returns a reader of the items that some domains had at a past time. Raises `ServiceError` or `LogError`."""
     rules = replica.config.attention
-    facts, weights = await everything_at(replica, domains, time_ms), rules.weights()
+    facts, weights = await all_records_at(replica, domains, time_ms), rules.weights()
     freshness = freshness_at(replica, facts, time_ms)
 
     def history(subject: str, aspect: Aspect) -> list[Write]:

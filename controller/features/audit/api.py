@@ -17,7 +17,7 @@ from controller.features.audit.reading import AuditReading, cursor_at, entry_of,
 from controller.features.audit.verification import Verification
 from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
-from controller.rpc.paging import PageBudget, page_of
+from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.rpc.watching import (
@@ -68,7 +68,7 @@ class AuditService(Part):
     ) -> audit_pb2.ListAuditEntriesResponse:
         """Returns a page of entries, newest first. Raises `NotFound` at the last page, for an unknown name."""
         covers = domain_filter(self._replica, request)
-        page = page_of(request)
+        page = parse_page(request)
         reading = AuditReading(self._replica, covers)
         response = audit_pb2.ListAuditEntriesResponse()
         scanned, slice_end_s = 0, time.monotonic() + LIST_SLICE_S

@@ -18,7 +18,7 @@ from controller.fleet.audit.names import canonical_name
 from controller.fleet.audit.verbs import action_verb
 from controller.fleet.facts import timestamp
 from controller.replica.replica import Replica
-from controller.rpc.paging import bad_token
+from controller.rpc.paging import invalid_token_error
 from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -61,7 +61,7 @@ def parse_cursor(text: str) -> Cursor:
         stamp, sequence, incarnation = (int(part) for part in parts[:3])
         controller, domain = parts[3:]
     except ValueError as error:
-        raise bad_token() from error
+        raise invalid_token_error() from error
     return Cursor(stamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence)
 
 

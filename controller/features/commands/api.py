@@ -36,7 +36,7 @@ from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, require_same_request
 from controller.rpc.audited_calls import ReadAudit
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.scopes import Scope, domain_filter
 from controller.rpc.services import Part
@@ -227,7 +227,7 @@ class CommandService(Part):
             for stamp, command_id in list_command_ids(self._state, covers)
         )
         sees = self._replica.authorizer.sees(caller)
-        reply: command_pb2.ListCommandsResponse = listed(
+        reply: command_pb2.ListCommandsResponse = paginate(
             request,
             sort_keys,
             lambda sort_key: self._listed(request, sort_key.partition("/")[2], sees),
@@ -254,7 +254,7 @@ class CommandService(Part):
             delivery = get_delivery(self._state, targets[key])
             return delivery if not request.states or delivery.state in request.states else None
 
-        reply: command_pb2.ListDeliveriesResponse = listed(request, sorted(targets), show)
+        reply: command_pb2.ListDeliveriesResponse = paginate(request, sorted(targets), show)
         await self._audit_logs(caller, request, reply.deliveries)
         return reply
 

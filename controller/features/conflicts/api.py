@@ -19,8 +19,8 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.paging import listed
-from controller.rpc.past import conflicts_at, past_time_ms
+from controller.rpc.paging import paginate
+from controller.rpc.past import conflicts_at, parse_as_of_time_ms
 from controller.rpc.rules.table import RULES, ruled_aspects
 from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import Part
@@ -61,14 +61,14 @@ class ConflictService(Part):
         covers = _covered_by(self._replica, request)
         facts: Facts = self._state
         if request.HasField("as_of_time"):
-            facts = await conflicts_at(self._replica, covers, past_time_ms(request))
+            facts = await conflicts_at(self._replica, covers, parse_as_of_time_ms(request))
         newest_first = sorted(
             f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
             for conflict_id, (key, write) in conflicts_in(facts).recorded.items()
             if covers(key.domain)
             and (not request.states or _state(facts, conflict_id) in request.states)
         )
-        return listed(
+        return paginate(
             request,
             newest_first,
             lambda sort_key: conflict_message(facts, sort_key.partition("/")[2]),

@@ -29,7 +29,7 @@ from controller.fleet.twin.fields import (
 )
 from controller.readmodel.lineage import EventRef, joined
 from controller.replica.replica import Replica
-from controller.rpc.past import OutOfReach, PastReader
+from controller.rpc.past import HistoryReader, ReadLimitExceeded
 from controller.rpc.rules.table import RULES
 from federation.errors import InvalidWrite
 from federation.events.aspects import (
@@ -140,7 +140,7 @@ class _History:
     def __init__(self, replica: Replica, key: Key) -> None:
         self._key = key
         self._state = replica.state
-        self._reader = PastReader(replica)
+        self._reader = HistoryReader(replica)
 
     async def sides(self, dots: Sequence[Dot]) -> list[Write]:
         """Returns the conflicting writes."""
@@ -168,7 +168,7 @@ class _History:
     async def _retained(self, dots: Sequence[Dot]) -> list[Write]:
         try:
             events = [await self._reader.event(EventRef(self._key, dot)) for dot in dots]
-        except OutOfReach as error:
+        except ReadLimitExceeded as error:
             raise _Blocker("the history of the resource is too large to read") from error
         return [event.write for event in events if event is not None]
 

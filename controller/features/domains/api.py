@@ -57,8 +57,8 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.paging import listed
-from controller.rpc.past import domains_at, freshness_at, past_time_ms
+from controller.rpc.paging import paginate
+from controller.rpc.past import domains_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.scopes import asks_for_past, retired_since
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
@@ -255,7 +255,7 @@ class DomainMethods(Part):
             )
         of_members = reader.summaries.cluster_domains.values() if reader.summaries else ()
         as_of = reader.freshness.oldest(set(known_domains).union(*of_members))
-        reply = listed(request, sort_keys, show, as_of_time=as_of)
+        reply = paginate(request, sort_keys, show, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_freshness(reply.read_model, self._replica.nodes.freshness())
         return reply
@@ -403,7 +403,7 @@ class DomainMethods(Part):
         if is_basic and getattr(request, "node_filter", ""):
             raise InvalidField("node_filter", "needs the view SUMMARY")
         if asks_for_past(request):
-            time_ms = past_time_ms(request)
+            time_ms = parse_as_of_time_ms(request)
             facts = await domains_at(replica, domains, time_ms)
             freshness = freshness_at(replica, facts, time_ms)
             past = (

@@ -13,7 +13,7 @@ from controller.eventlog.errors import LogError
 from controller.fleet.facts import effective_ms, timestamp
 from controller.readmodel.lineage import refs_of
 from controller.replica.replica import Replica
-from controller.rpc.past import OutOfReach, PastReader
+from controller.rpc.past import HistoryReader, ReadLimitExceeded
 from controller.rpc.walk import Walk
 from controller.sync.peer_view import PeerView
 from federation.events.codec import Term, stream_from_message
@@ -87,9 +87,11 @@ def _claim(
 async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
     """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
     key = authority_key(domain)
-    walk = Walk(PastReader(replica), refs_of(key, replica.state.siblings(key)), is_always_visible)
+    walk = Walk(
+        HistoryReader(replica), refs_of(key, replica.state.siblings(key)), is_always_visible
+    )
     masters: list[str] = []
-    with contextlib.suppress(OutOfReach):
+    with contextlib.suppress(ReadLimitExceeded):
         async for past in walk.events():
             masters.append(past.event.authority.master_of_record)
             if len(masters) > MAX_EARLIER_RECORDS:

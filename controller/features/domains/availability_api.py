@@ -30,7 +30,7 @@ from controller.fleet.twin.hops import controller_chain
 from controller.readmodel.lineage import EventRef, seen_by
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import PastReader
+from controller.rpc.past import HistoryReader
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import Selection, select_nodes
 from controller.rpc.services import Part
@@ -102,7 +102,7 @@ class _Report:
     ) -> None:
         self._state = replica.state
         self._freshness = current_freshness(replica)
-        self._reader = PastReader(replica, limited=False)
+        self._reader = HistoryReader(replica, limited=False)
         self._domains, self._nodes = domains, nodes
         self._start_ms, self._end_ms = start_ms, end_ms
         #: The nodes whose history is not read to the start of the period, each with its domain.

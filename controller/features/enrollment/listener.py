@@ -6,7 +6,7 @@ import grpc
 
 from controller.features.enrollment.join import JoinService
 from controller.replica.replica import Replica
-from controller.rpc.calls import CallInterceptor, RefusalAudit
+from controller.rpc.calls import CallInterceptor, RejectionAudit
 from controller.rpc.health import HealthStatus
 from controller.rpc.listening import STOP_GRACE_S, listen
 from controller.rpc.services import Services
@@ -39,7 +39,7 @@ class EnrollmentListener:
         self._credentials = credentials
         self.service = join
         # It has its own limit for audited refusals, so that its callers cannot suppress those of the main listener.
-        interceptor = CallInterceptor(RefusalAudit(replica), replica.telemetry)
+        interceptor = CallInterceptor(RejectionAudit(replica), replica.telemetry)
         self._server = grpc.aio.server(
             interceptors=[interceptor],
             maximum_concurrent_rpcs=MAX_CALLS,

@@ -28,7 +28,7 @@ from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import everything_at, freshness_at, past_time_ms
+from controller.rpc.past import all_records_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules.checks import homes_of_ends
 from controller.rpc.scopes import Scope
@@ -120,11 +120,11 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         sees = self._replica.authorizer.sees(caller)
         if not request.HasField("as_of_time"):
             return (await self._filtered_reads(request, sees)).surroundings_of(request)
-        time_ms, domain = past_time_ms(request), self._domain_of(request.root)
+        time_ms, domain = parse_as_of_time_ms(request), self._domain_of(request.root)
         domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(
             domain
         )
-        facts = await everything_at(self._replica, domains, time_ms)
+        facts = await all_records_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
         nodes = await self._selection(request, domains, sees)
         reads = GraphReads(facts, load_declared_edges(facts), freshness, sees, nodes=nodes)
@@ -138,9 +138,9 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         request.domain = request.domain or replica.config.controller.domain
         domains = Scope(replica, request).domains()
         if request.HasField("as_of_time"):
-            facts = await everything_at(replica, domains, past_time_ms(request))
+            facts = await all_records_at(replica, domains, parse_as_of_time_ms(request))
             nodes = await select_nodes(replica, request, domains)
-            freshness = freshness_at(replica, facts, past_time_ms(request))
+            freshness = freshness_at(replica, facts, parse_as_of_time_ms(request))
             reads, pending = GraphReads(facts, load_declared_edges(facts), freshness, sees), 0
         else:
             nodes = await select_nodes(replica, request, domains)

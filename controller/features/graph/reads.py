@@ -35,7 +35,7 @@ from controller.fleet.vertices import (
     id_of,
     named,
 )
-from controller.rpc.paging import Page, PageBudget, bad_token, page_of
+from controller.rpc.paging import Page, PageBudget, invalid_token_error, parse_page
 from controller.rpc.selection import Selection
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC
@@ -85,7 +85,7 @@ class GraphReads:
 
     def surroundings_of(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
-        page = page_of(request)
+        page = parse_page(request)
         first = _first_of(page)
         neighborhood, truncated = self._neighborhood(request)
         reply = graph_pb2.GetGraphResponse(truncated=truncated)
@@ -149,7 +149,7 @@ class GraphReads:
 
     def impact(self, request: Any) -> graph_pb2.GetImpactResponse:
         """Implements `GraphService.GetImpact`."""
-        page = page_of(request)
+        page = parse_page(request)
         first = _first_of(page)
         self._require(request.vertex, "vertex")
         depth = _bounded(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
@@ -298,7 +298,7 @@ def passes_on(vertex: str) -> bool:
 def _first_of(page: Page) -> int:
     """Returns the index of the page's first item. Each page computes the whole answer. Raises `InvalidWrite`."""
     if page.after and not (page.after.isdecimal() and page.after.isascii()):
-        raise bad_token()
+        raise invalid_token_error()
     return min(int(page.after or 0), len(LOSABLE) * MAX_VERTICES)
 
 

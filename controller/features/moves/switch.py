@@ -19,7 +19,7 @@ from controller.features.moves.certificates import controller_chain, successor_a
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.fleet.trust import trust_key
 from controller.pki.issuing import Issuer
-from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
+from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE
@@ -116,7 +116,7 @@ class Switch:
             )
             authority, key = successor_authority(former, own, move, now), new_tls_key()
             store, shared = KeyStore(data_dir / PREPARED), replica.keys.store.shared
-            changed = shared.changed(replica.signer.current, {AUTHORITY: authority_pem(authority)})
+            changed = shared.changed(replica.signer.current, {CA_ENTRY: ca_to_pem(authority)})
             # The same version at all replicas: one that switches late must not replace the keys of the others.
             store.replace(replace(changed, version=shared.version + 1))
             store.write_identity(

@@ -7,7 +7,7 @@ from controller.features.nodes.reads import NodeSelection, fill_freshness, snaps
 from controller.readmodel.grouping import Counts, Grouping
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
-from controller.rpc.past import columns_at, freshness_at, past_time_ms
+from controller.rpc.past import columns_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.services import Part
 from federation.errors import InvalidField
 from souverix.v1 import node_pb2
@@ -32,7 +32,7 @@ class NodeCounting(Part):
             raise InvalidField("max_groups", "is negative; leave it out for the default")
         reply = node_pb2.CountNodesResponse()
         if request.HasField("as_of_time"):
-            time_ms = past_time_ms(request)
+            time_ms = parse_as_of_time_ms(request)
             facts, columns = await columns_at(replica, selected.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
             snapshot = Snapshot(columns, time_ms, freshness.cut_off(selected.domains()))

@@ -23,14 +23,14 @@ from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.paging import PageBudget, bad_token, page_of
+from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
 from controller.rpc.past import (
-    OutOfReach,
-    PastFacts,
-    PastReader,
+    HistoricalView,
+    HistoryReader,
+    ReadLimitExceeded,
     governing_keys,
-    too_far,
-    too_wide,
+    history_unavailable_error,
+    query_too_large_error,
 )
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -78,9 +78,9 @@ class _Cursor(NamedTuple):
             time_ms, subject, given, incomplete_ms, steps = text.split(" ")
             cursor = cls(int(time_ms), subject, int(given), int(incomplete_ms), int(steps))
         except ValueError as error:
-            raise bad_token() from error
+            raise invalid_token_error() from error
         if not all(0 <= each < 2**47 for each in cursor if isinstance(each, int)):
-            raise bad_token()
+            raise invalid_token_error()
         return cursor
 
 
@@ -96,7 +96,7 @@ class FleetEvents(Part):
         self, request: node_pb2.ListEventsRequest, caller: Caller
     ) -> node_pb2.ListEventsResponse:
         """Returns a page of events. Raises `InvalidField`, `NotFound`, and `ServiceError` beyond the limits."""
-        page, selection = page_of(request), NodeSelection(self._replica, request)
+        page, selection = parse_page(request), NodeSelection(self._replica, request)
         start_ms, last_ms = request.start_time.ToMilliseconds(), wall_clock_ms()
         if request.HasField("end_time"):
             if request.end_time.ToMilliseconds() < start_ms:
@@ -118,9 +118,11 @@ class FleetEvents(Part):
         reply = self._empty_reply(domains, kinds)
         try:
             await search.fill(reply, page.size)
-        except OutOfReach as error:
+        except ReadLimitExceeded as error:
             if not page.after:
-                raise too_far("these nodes were written too often to be read back") from error
+                raise history_unavailable_error(
+                    "these nodes were written too often to be read back"
+                ) from error
             # An error would also take the earlier pages from the client.
             search.note_gap(first.time_ms)
         else:
@@ -174,7 +176,7 @@ class FleetEvents(Part):
             )
             subjects = list(islice(known, MAX_NODES + 1))
         if len(subjects) > MAX_NODES:
-            raise too_wide(f"{MAX_NODES} nodes", "fewer nodes by a filter")
+            raise query_too_large_error(f"{MAX_NODES} nodes", "fewer nodes by a filter")
         return sorted(set(subjects))
 
 
@@ -190,7 +192,7 @@ class _Search:
         first: _Cursor,
         start_ms: int,
     ) -> None:
-        self._state, self._reader = replica.state, PastReader(replica)
+        self._state, self._reader = replica.state, HistoryReader(replica)
         self.domains, self._kinds, self._start_ms = domains, kinds, max(1, start_ms)
         self._aspects = {aspect for kind in kinds for aspect in SOURCES[kind].aspects}
         self.cursor = first
@@ -215,7 +217,7 @@ class _Search:
         self.cursor = self.cursor._replace(incomplete_ms=max(time_ms, self.cursor.incomplete_ms))
 
     async def fill(self, reply: node_pb2.ListEventsResponse, size: int) -> None:
-        """Adds events to a page, for about `PAGE_S`. Raises `LogError`, or `OutOfReach` if `first` is."""
+        """Adds events to a page, for about `PAGE_S`. Raises `LogError`, or `ReadLimitExceeded` if `first` is."""
         budget, end_s = PageBudget(), time.monotonic() + PAGE_S
         while not self.is_done:
             if not self._found:
@@ -238,7 +240,7 @@ class _Search:
             self.cursor = cursor._replace(steps=cursor.steps + 1)
         try:
             events = await timeline.take()
-        except OutOfReach:  # One node must not hide the events of the others.
+        except ReadLimitExceeded:  # One node must not hide the events of the others.
             self.note_gap(time_ms)
             return
         if self.cursor[:2] == (time_ms, subject):
@@ -248,7 +250,7 @@ class _Search:
     async def _open_next(self) -> None:
         reader, cursor = self._reader, self.cursor
         if not cursor.steps and len(self._unopened) > FEW_NODES:
-            with suppress(OutOfReach):  # The rest is read event by event.
+            with suppress(ReadLimitExceeded):  # The rest is read event by event.
                 await reader.read_ahead(cursor.time_ms, self.domains)
         self.cursor = cursor._replace(steps=cursor.steps + 1)
         await self._open(self._unopened.pop(), cursor.time_ms)
@@ -305,7 +307,7 @@ class _Timeline:
         return self._by_time[-1][1].now_ms if self._by_time else self.node.since_ms
 
     async def take(self) -> list[TimelineEvent]:
-        """Returns the events of `next_ms`, and goes back before them. Raises `OutOfReach` or `LogError`."""
+        """Returns the events of `next_ms`, and goes back before them. Raises `ReadLimitExceeded` or `LogError`."""
         time_ms = self.next_ms
         events: list[TimelineEvent] = []
         for _ in range(MAX_CHANGES_AT_ONCE):
@@ -328,14 +330,14 @@ class _Timeline:
                     )
             if self.next_ms < time_ms:
                 return events
-        raise OutOfReach
+        raise ReadLimitExceeded
 
     def _enter(self, periods: list[Period], until_ms: int) -> None:
         state, self._periods = self._state, periods
         # Before the node's first event, no policy matters.
         self._since = ORIGIN if periods[0].since == ORIGIN else max(p.since for p in periods)
         siblings = ChainMap(*(each.siblings for each in periods))
-        facts = PastFacts(state, siblings, state.authority, state.conflicts)
+        facts = HistoricalView(state, siblings, state.authority, state.conflicts)
         at = find_node(facts, self._subject)
         at = at if at is not None and at.home.domain in self._domains else None
         lost = {key.aspect for each in periods for key in each.lost}

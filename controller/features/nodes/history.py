@@ -1,4 +1,4 @@
-"""Lists the events behind a node, newest first. `PastReader` reads them from the log."""
+"""Lists the events behind a node, newest first. `HistoryReader` reads them from the log."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from controller.readmodel.lineage import EventRef, refs_of
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
-from controller.rpc.paging import PageBudget, bad_token, page_of
-from controller.rpc.past import OutOfReach, PastReader
+from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
+from controller.rpc.past import HistoryReader, ReadLimitExceeded
 from controller.rpc.services import Part
 from controller.rpc.walk import Walk
 from federation.errors import InvalidField
@@ -43,7 +43,7 @@ class NodeHistory(Part):
         Raises `InvalidField` if the period or an aspect is invalid.
         """
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
-        page = page_of(request)
+        page = parse_page(request)
         start_ms = request.start_time.ToMilliseconds()
         end_ms = request.end_time.ToMilliseconds() if request.HasField("end_time") else math.inf
         if end_ms < start_ms:
@@ -55,7 +55,7 @@ class NodeHistory(Part):
                     "aspects",
                     f"names {aspect[:80]!r}; the aspects of a node are {', '.join(LISTED_ASPECTS)}",
                 )
-        reader, sees = PastReader(self._replica), self._replica.authorizer.sees(caller)
+        reader, sees = HistoryReader(self._replica), self._replica.authorizer.sees(caller)
         starts = (
             _decode_refs(page.after, subject)
             if page.after
@@ -77,7 +77,7 @@ class NodeHistory(Part):
                 if len(reply.events) >= page.size or budget.is_full:
                     has_more = bool(walk.pending)
                     break
-        except OutOfReach:
+        except ReadLimitExceeded:
             has_more = True
         if has_more:
             reply.next_page_token = page.token(_encode_refs(walk.pending))
@@ -106,7 +106,7 @@ def event_message(
         report_sequence=event.report_sequence,
     )
     set_time(message.write_time, effective_ms(state, key, write))
-    reader = PastReader(replica)
+    reader = HistoryReader(replica)
     offset, time_ms = reader.offset(ref), reader.time_ms(ref)
     if offset is not None and time_ms is not None:
         message.log_offset = offset
@@ -176,4 +176,4 @@ def _decode_refs(encoded: str, subject: str) -> list[EventRef]:
             for domain, aspect, controller, incarnation, sequence in numbers
         ]
     except (ValueError, TypeError, IndexError, KeyError, OverflowError) as error:
-        raise bad_token() from error
+        raise invalid_token_error() from error

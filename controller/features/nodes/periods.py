@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from controller.readmodel.lineage import EventRef
-from controller.rpc.past import KEYS_PER_SLICE, PastReader, siblings_at
+from controller.rpc.past import KEYS_PER_SLICE, HistoryReader, siblings_at
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key
@@ -34,7 +34,7 @@ ORIGIN = Moment(0, 0, 0)
 class Period:
     """The values of some keys during a time in which none of them changed."""
 
-    reader: PastReader
+    reader: HistoryReader
     siblings: dict[Key, Siblings] = field(default_factory=dict)
     #: The keys whose values of this time are no longer in the log.
     lost: set[Key] = field(default_factory=set)
@@ -45,7 +45,7 @@ class Period:
     _earlier: Period | None = None
 
     @classmethod
-    async def at(cls, reader: PastReader, keys: Iterable[Key], time_ms: int) -> Period:
+    async def at(cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int) -> Period:
         """Returns the period of a time, in ms since the epoch. Raises `OutOfReach` or `LogError`."""
         period = cls(reader)
         await period._rewind({key: reader.present.siblings(key) for key in keys}, time_ms, {})

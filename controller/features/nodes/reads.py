@@ -68,8 +68,8 @@ from controller.readmodel.ordering import cursor_of, next_rows, parse_order, rea
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
-from controller.rpc.paging import PageBudget, page_of
-from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
+from controller.rpc.paging import PageBudget, parse_page
+from controller.rpc.past import columns_at, freshness_at, nodes_at, parse_as_of_time_ms
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
@@ -98,8 +98,8 @@ class NodeReads(Part):
         facts: Facts = self._replica.state
         freshness = current_freshness(self._replica)
         if request.HasField("as_of_time"):
-            time_ms = past_time_ms(request)
-            facts = await facts_at(self._replica, [subject], time_ms)
+            time_ms = parse_as_of_time_ms(request)
+            facts = await nodes_at(self._replica, [subject], time_ms)
             freshness = freshness_at(self._replica, facts, time_ms)
             if (past_home := home_of(facts, subject)) is not None:
                 self._replica.authorizer.check_domain(
@@ -158,7 +158,7 @@ class NodeReads(Part):
             sees = replica.authorizer.sees(caller)
             query.members = await members_of(replica, query.domains(), sees)
         if request.HasField("as_of_time"):
-            time_ms = past_time_ms(request)
+            time_ms = parse_as_of_time_ms(request)
             facts, columns = await columns_at(replica, query.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
             snapshot = Snapshot(columns, time_ms, freshness.cut_off(query.domains()))
@@ -329,7 +329,7 @@ class _NodePage:
         default = node_pb2.NODE_VIEW_FULL if request.read_mask.paths else node_pb2.NODE_VIEW_BASIC
         self.is_basic = (request.view or default) == node_pb2.NODE_VIEW_BASIC
         self._order = parse_order(request.order_by)
-        self._page = page_of(request)
+        self._page = parse_page(request)
         self._after = read_cursor(self._page.after, self._order) if self._page.after else None
 
     def answer(

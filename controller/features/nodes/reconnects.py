@@ -12,7 +12,7 @@ from controller.fleet.twin.fields import check_domain_filter, check_id
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.replays import ReplayStatus
 from controller.replica.replica import Replica
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.v1 import node_pb2, reconnect_pb2
@@ -42,7 +42,7 @@ class Reconnects(Part):
             and not (request.running_only and replay.ended_s is not None)
         }
         deferred = self._link_manager.admission.waiting
-        return listed(
+        return paginate(
             request, sorted(replays), lambda node: _message(replays[node]), deferred_nodes=deferred
         )
 

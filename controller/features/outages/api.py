@@ -17,8 +17,8 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import id_in_name
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.paging import PageBudget, bad_token, listed, page_of
-from controller.rpc.past import OutOfReach
+from controller.rpc.paging import PageBudget, invalid_token_error, paginate, parse_page
+from controller.rpc.past import ReadLimitExceeded
 from controller.rpc.services import Part
 from federation.errors import NotFound
 from federation.events.identifiers import Lane, StreamId
@@ -46,7 +46,7 @@ class OutageService(Part):
         """Returns a page of outages, newest first. Raises `NotFound` for an unknown domain."""
         history = LinkHistory.of(self._replica, self._domain_in(request.name))
         if history is None:
-            return listed(request, (), lambda _: None)
+            return paginate(request, (), lambda _: None)
         periods = {
             f"{NEVER - each.end_offset:016x}{NEVER - each.start_ms:016x}": each
             for each in await history.periods()
@@ -56,7 +56,7 @@ class OutageService(Part):
         recorder = self._state.authority.domain_served_by(history.hop.near) or history.hop.domain
         if current_freshness(self._replica).cut_off([recorder]):
             gaps.append(f"later outages are unknown: {history.hop.near} cannot be reached now")
-        return listed(
+        return paginate(
             request,
             periods,
             lambda key: history.message(periods[key]),
@@ -68,7 +68,7 @@ class OutageService(Part):
         self, request: outage_pb2.ExplainOutageRequest, caller: Caller
     ) -> outage_pb2.ExplainOutageResponse:
         """Returns a page of an outage's report. Raises `NotFound` without such a domain or outage."""
-        domain, page = self._domain_in(request.name), page_of(request)
+        domain, page = self._domain_in(request.name), parse_page(request)
         time_ms = request.time.seconds * 1000 + 999 if request.HasField("time") else NEVER
         time_ms, after = _parse_position(page.after) if page.after else (time_ms, None)
         history, period = await self._outage(domain, time_ms)
@@ -169,7 +169,7 @@ async def _add_decisions(
     for scanned, cursor in enumerate(decisions.candidates(after)):
         try:
             decision = await decisions.at(cursor)
-        except OutOfReach:
+        except ReadLimitExceeded:
             if scanned:
                 return after
             decision = None  # It would be too much for the next page, too.
@@ -191,7 +191,7 @@ def _parse_position(text: str) -> tuple[int, Cursor]:
         cursor = parse_cursor(rest)
         return int(time_ms), cursor._replace(stream=cursor.stream._replace(lane=Lane(int(lane))))
     except ValueError as error:
-        raise bad_token() from error
+        raise invalid_token_error() from error
 
 
 def _named(names: set[str]) -> str:

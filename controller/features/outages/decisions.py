@@ -17,7 +17,7 @@ from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.facts import timestamp
 from controller.readmodel.lineage import joined, seen_by
 from controller.replica.replica import Replica
-from controller.rpc.past import PastEvent, PastReader
+from controller.rpc.past import HistoricalEvent, HistoryReader
 from federation.events.aspects import AUDIT, COMMAND_CANCEL, EXISTENCE, REVOCATION
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, StreamId
@@ -35,7 +35,7 @@ class Decisions:
     def __init__(
         self, replica: Replica, domain: str, link: str, events: Mapping[StreamId, range]
     ) -> None:
-        self.reader = PastReader(replica)
+        self.reader = HistoryReader(replica)
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
         self._domain, self._link, self._events = domain, link, events
@@ -104,7 +104,7 @@ class Decisions:
         is_inherited = collection in INHERITED and tree.is_within(self._domain, owner)
         return is_inherited or tree.is_within(owner, self._domain)
 
-    async def _derived(self, past: PastEvent) -> audit_pb2.AuditEntry | None:
+    async def _derived(self, past: HistoricalEvent) -> audit_pb2.AuditEntry | None:
         key, body = past.ref.key, past.write.body()
         aspect, replaced = key.aspect, seen_by(past.ref, past.event)
         is_declared = aspect.contested or aspect.options.HasField("write")

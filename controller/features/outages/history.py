@@ -11,7 +11,7 @@ from controller.fleet.twin.hops import Hop, controller_chain, is_manual, link_ke
 from controller.readmodel.lineage import refs_of
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import OutOfReach, PastReader
+from controller.rpc.past import HistoryReader, ReadLimitExceeded
 from controller.rpc.walk import Walk
 from souverix.v1 import outage_pb2
 
@@ -75,7 +75,7 @@ class LinkHistory:
         self, hop: Hop, back_to_ms: int, back_to_offset: int
     ) -> tuple[list[LinkRecord], bool]:
         """Returns the records of a hop's nearer end, oldest first, and whether these are all that it ever wrote."""
-        key, reader = link_key(hop), PastReader(self._replica)
+        key, reader = link_key(hop), HistoryReader(self._replica)
         starts = refs_of(key, self._replica.state.siblings(key))
         records: list[LinkRecord] = []
         earlier_syncs = 0
@@ -91,7 +91,7 @@ class LinkHistory:
                     earlier_syncs += 1
                 if earlier_syncs > 1:  # A whole outage lies between two of them.
                     return records[::-1], False
-        except OutOfReach:
+        except ReadLimitExceeded:
             reader.missing += 1
         if reader.missing:
             self.is_cut_short = True

@@ -17,7 +17,7 @@ from controller.fleet.twin.domain import is_known, tree_sort_key
 from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.services import Part
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.links import Links
@@ -48,7 +48,7 @@ class ControllerList(Part):
         """
         self._replica.journal()
         controllers = self._visible_controllers(caller)
-        reply: controller_pb2.ListControllersResponse = listed(
+        reply: controller_pb2.ListControllersResponse = paginate(
             request, sorted(controllers), controllers.get
         )
         self._fill_leaders(reply)

@@ -9,7 +9,7 @@ from controller.auth.methods import method_for_request
 from controller.fleet.facts import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_text
 from controller.replica.writes import WriteContext
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.rpc.writes import parent_of, write_as_parent
@@ -47,7 +47,7 @@ class UnappliedBatchMethods(Part):
             for batch in unapplied_batches(self._state)
             if covers(batch.stream.domain)
         }
-        return listed(request, sorted(batches), batches.get)
+        return paginate(request, sorted(batches), batches.get)
 
     async def decide_unapplied_batch(
         self, request: controller_pb2.DecideUnappliedBatchRequest, caller: Caller

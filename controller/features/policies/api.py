@@ -40,7 +40,7 @@ from controller.fleet.twin.fields import check_policy_spec, id_in_name
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import current_freshness, require_node
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
@@ -88,7 +88,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         if not history.revisions or is_retired(self._state, domain):
             raise self.kind.missing(domain, subject)
         by_position = {f"{n:06}": each for n, each in enumerate(history.revisions)}
-        return listed(
+        return paginate(
             request, by_position, lambda n: revision_message(self._state, history, by_position[n])
         )
 

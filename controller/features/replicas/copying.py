@@ -18,7 +18,7 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
-from controller.pki.key_store import AUTHORITY
+from controller.pki.key_store import CA_ENTRY
 from controller.replica.additions import Item
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.directory import ReplicaDirectory
@@ -137,7 +137,7 @@ class Copying:
         A replica learns of a rotation from the log. After a long absence, it needs the archive of another to read that.
         """
         own = self._loaded_credentials()
-        if own is None or self._issuer is None or self._replica.keys.store.get(AUTHORITY) is None:
+        if own is None or self._issuer is None or self._replica.keys.store.get(CA_ENTRY) is None:
             return own
         with suppress(CaUnavailable, TrustError):  # The renewal reports these.
             chain = self._issuer.authority().certificates

@@ -19,7 +19,7 @@ from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
@@ -67,7 +67,7 @@ class RolloutMethods(Part):
             ):
                 by_key[_urgency(status) if request.active_first else status.name] = status
             await asyncio.sleep(0)
-        reply: rollout_pb2.ListRolloutsResponse = listed(
+        reply: rollout_pb2.ListRolloutsResponse = paginate(
             request, sorted(by_key), by_key.get, total_size=len(by_key)
         )
         return reply

@@ -33,7 +33,7 @@ from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.domain import is_known
 from controller.readmodel.column_types import NEVER
 from controller.replica.node_rules import current_freshness
-from controller.rpc.paging import page_of
+from controller.rpc.paging import parse_page
 from controller.rpc.services import Part
 from federation.state.state import FederationState
 from souverix.formatting import counted
@@ -53,7 +53,7 @@ class RolloutReports(Part):
 
         Raises `InvalidWrite` or `NotFound`.
         """
-        state, run, page = self._state, run_named(request.name), page_of(request)
+        state, run, page = self._state, run_named(request.name), parse_page(request)
         await self._replica.nodes.caught_up()
         freshness, reply = current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse()
         status = await required_status(self._replica, request.name)

@@ -29,8 +29,8 @@ from controller.fleet.trust import (
     trust_of,
 )
 from controller.pki.issuing import Issuer
-from controller.pki.key_placement import is_placed, leftover_file, place
-from controller.pki.key_store import AUTHORITY, authority_pem
+from controller.pki.key_placement import find_leftover_key_file, is_in_token, move_to_token
+from controller.pki.key_store import CA_ENTRY, ca_to_pem
 from controller.replica.journal import Journal
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -130,22 +130,22 @@ class RotationReconciler(Reconciler[str]):
         if self._issuer is None or section is None or (uri := self._issuer.key_uri) is None:
             return None
         current, changes = self._issuer.authority(), {}
-        if not is_placed(current.key, uri):
-            placed = await asyncio.to_thread(place, current.key, uri)
+        if not is_in_token(current.key, uri):
+            placed = await asyncio.to_thread(move_to_token, current.key, uri)
             current = Authority(placed, current.certificates)
-            changes[AUTHORITY] = authority_pem(current)
+            changes[CA_ENTRY] = ca_to_pem(current)
         for name, key in self._spares().items():
-            if is_placed(key, uri):
+            if is_in_token(key, uri):
                 continue
             if key.public_key() == current.key.public_key():
                 changes[name] = to_pem(current.key)
             else:
                 beside = uri.sibling(public_key_hash(key.public_key())[:8].hex())
-                changes[name] = to_pem(await asyncio.to_thread(place, key, beside))
+                changes[name] = to_pem(await asyncio.to_thread(move_to_token, key, beside))
         if changes:
             await self.replica.keys.share(self.replica.journal(), changes)
             _log.info("moved the authority's key into a PKCS#11 token", extra={"key": uri.name})
-        if file := leftover_file(section):
+        if file := find_leftover_key_file(section):
             raise KeyUnavailable(
                 f"{file} still holds a key: remove ca.directory, restart, and erase the file"
             )
@@ -168,7 +168,7 @@ class RotationReconciler(Reconciler[str]):
             changes[SPARE + trust.rotation.id] = to_pem(await _next_key(issuer, trust))
         wanted = self._wanted(trust, current)
         if wanted is not None and wanted.certificates != current.certificates:
-            changes[AUTHORITY] = authority_pem(wanted)
+            changes[CA_ENTRY] = ca_to_pem(wanted)
             previous = key_hash_of(current.certificate)
             if previous != key_hash_of(wanted.certificate) and previous in published:
                 changes[SPARE + previous.hex()] = to_pem(current.key)

@@ -15,7 +15,7 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
-from controller.rpc.paging import listed
+from controller.rpc.paging import paginate
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from federation.errors import DomainOutOfScope
@@ -85,7 +85,7 @@ class SecretService(Part):
                 secret.key_lost = True
             return secret
 
-        return listed(request, sorted(found), shown)
+        return paginate(request, sorted(found), shown)
 
     def _domains_readable_by(self, reader: str) -> set[str]:
         tree = self._state.authority

@@ -12,7 +12,7 @@ from controller.auth.caller import Caller
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import WORST_FIRST, Installed, verdict_on
 from controller.readmodel.columns import NodeColumns
-from controller.rpc.paging import page_of
+from controller.rpc.paging import parse_page
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import select_nodes
 from controller.rpc.services import Part
@@ -32,7 +32,7 @@ class SupplyQueries(Part):
         self, request: artifact_pb2.ListUnverifiedNodesRequest, caller: Caller
     ) -> artifact_pb2.ListUnverifiedNodesResponse:
         """Lists the nodes with a component that is not verified, or not measured."""
-        page = page_of(request)
+        page = parse_page(request)
         domains = Scope(self._replica, request).domains()
         facts, freshness, columns, selected = await select_nodes(self._replica, request, domains)
         supply_policy = AdmissionPolicy(facts, freshness.now_ms)

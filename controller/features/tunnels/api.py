@@ -17,7 +17,7 @@ from controller.errors.exceptions import AccessDenied, ServiceError
 from controller.features.tunnels.auditing import CALLER_LEFT, audited
 from controller.features.tunnels.routes import NextHop, Routes, method_for
 from controller.rpc.host import Host
-from controller.rpc.request_fields import check_known, check_times
+from controller.rpc.request_fields import check_times, reject_unknown_fields
 from controller.rpc.services import Part
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.content.payloads import tls_to_parent
@@ -141,7 +141,7 @@ class Tunnels(Part):
     ) -> AsyncGenerator[Any, None]:
         with _as_status():
             first = await first_of(requests)
-            check_known(first)
+            reject_unknown_fields(first)
             check_times(first)
             self._replica.journal()
             node = first.node.removeprefix("nodes/")

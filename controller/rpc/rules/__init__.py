@@ -1,1 +1,1 @@
-"""The rules that a client's write of a fact must pass, whichever method makes it."""
+"""Admission rules that apply to every client write, regardless of the API method."""

@@ -1,8 +1,8 @@
-"""Checks of `rules.py` that keep other writes from bypassing an approval requirement. They raise `WrongState`.
+"""Admission checks that prevent writes from bypassing an approval requirement. They raise `WrongState`.
 
-Policy revisions and jobs wait for their approval (`controller/fleet/revisions/`). Writes that cannot wait are rejected
-if they would change a node's software. A requirement rejects no write upstream of its domain, because one zone could
-otherwise block the updates of its siblings.
+Policy revisions and jobs wait for approval (`controller/fleet/revisions/`). Other writes cannot wait, so they are
+rejected if they would change a node's software. A requirement never rejects writes in ancestor domains, because one
+zone could otherwise block updates to its siblings.
 """
 
 from __future__ import annotations
@@ -33,46 +33,57 @@ from souverix.v1 import artifact_pb2, node_pb2
 def check_node(change: FactChange) -> None:
     """Rejects a node spec or override that changes the node's software. Raises `WrongState`.
 
-    A new node may get the versions of its policies.
+    A new node may receive the versions that its policies specify.
     """
     domain, subject, aspect = change.key
     approval_domain = _approval_domain(change, domain)
     if not approval_domain or change.new is None:
         return
     if aspect == DESIRED_STATE:
-        # This includes a version that an enforced policy overrules at present.
+        # This includes versions that an enforced policy currently overrides.
         current = change.key.read(change.before) or node_pb2.DesiredState()
         if added := declared_releases(change.new) - declared_releases(current):
-            raise _rejected(approval_domain, f"{subject} would get {min(added)}")
+            raise _approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
     if exists(change.before, domain, subject):
         _check_same_software(change, domain, approval_domain)
 
 
 def check_move(change: FactChange[facts_pb2.Placement]) -> None:
-    """Rejects a move that changes the node's software. Raises `AccessDenied` if it escapes a requirement."""
+    """Rejects a move that changes the node's software.
+
+    Raises `AccessDenied` if the node leaves a domain that requires approval and the caller is not its domain-admin.
+    """
     source, target = change.key.domain, change.written.domain
     if source == target:
         return
     target_path = path_to(change.after, target)
-    departed = [each for each in path_to(change.after, source) if each not in target_path]
-    for ancestor in domains_requiring_approval(change.after, departed):
-        change.require(Role.DOMAIN_ADMIN, ancestor, "moving a node out of an approval requirement")
+    departed_domains = [
+        domain for domain in path_to(change.after, source) if domain not in target_path
+    ]
+    for ancestor in domains_requiring_approval(change.after, departed_domains):
+        change.require(
+            Role.DOMAIN_ADMIN, ancestor, "moving a node out of a domain that requires approval"
+        )
     if approval_domain := _approval_domain(change, target):
         _check_same_software(change, target, approval_domain)
 
 
 def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
-    """Rejects a command that names a version, a payload or an updater. Raises `WrongState`."""
+    """Rejects a command that specifies a version, payload or updater. Raises `WrongState`."""
     if names_software(change.written.action) and (
         approval_domain := _approval_domain(change, change.key.domain)
     ):
-        raise _rejected(approval_domain, "the command names a version, a payload or an updater")
+        raise _approval_required_error(
+            approval_domain, "the command specifies a version, payload or updater"
+        )
 
 
 def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     """Rejects an artifact that would give an approved version unapproved content. Raises `WrongState`."""
     new = change.new
-    if new is None or (change.old is not None and _content(change.old) == _content(new)):
+    if new is None or (
+        change.old is not None and _content_identity(change.old) == _content_identity(new)
+    ):
         return
     for history in histories_along(change.before, change.key.domain):
         for revision in filter(None, (history.current, history.stable)):
@@ -83,8 +94,9 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
                 for name, component in revision.spec.components.items()
             ):
                 raise WrongState(
-                    f"revision {revision.id} of {history.name} declares version {new.version} of {new.component}, and "
-                    "no approval covers this content; give the artifact another version",
+                    f"revision {revision.id} of {history.name} uses version {new.version} of "
+                    f"{new.component}, but this artifact's content has not been approved; register "
+                    "the artifact under a different version",
                     subject=history.name,
                 )
 
@@ -93,7 +105,7 @@ def _approval_domain(change: FactChange, domain: str) -> str:
     return change.once(("approval", domain), lambda: find_approval_domain(change.after, domain))
 
 
-def _rejected(approval_domain: str, problem: str) -> WrongState:
+def _approval_required_error(approval_domain: str, problem: str) -> WrongState:
     return WrongState(
         f"domain {approval_domain} requires approval for software changes, and {problem}; declare the version in a "
         "policy, and have another user approve it",
@@ -102,18 +114,23 @@ def _rejected(approval_domain: str, problem: str) -> WrongState:
 
 
 def _check_same_software(change: FactChange, target: str, approval_domain: str) -> None:
-    """Compares a node's software before a change with its software afterwards, when it is in the domain `target`."""
+    """Rejects a change that gives a node new software or adds it to an approved job.
+
+    `target` is the node's domain after the change.
+    """
     source, subject, _ = change.key
     if added := added_releases(change.before, change.after, subject, source, target):
-        raise _rejected(approval_domain, f"{subject} would get {min(added)}")
+        raise _approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
     now_ms = change.after.wall_ms
     for job in change.once(
         (_approved_jobs, target), lambda: list(_approved_jobs(change.after, target, now_ms))
     ):
-        was_selected, was_eligible = _matches(change.before, job, source, subject, now_ms)
-        is_selected, is_eligible = _matches(change.after, job, target, subject, now_ms)
+        was_selected, was_eligible = _evaluate_job_filters(
+            change.before, job, source, subject, now_ms
+        )
+        is_selected, is_eligible = _evaluate_job_filters(change.after, job, target, subject, now_ms)
         if is_selected and (not was_selected or (is_eligible and not was_eligible)):
-            raise _rejected(
+            raise _approval_required_error(
                 approval_domain, f"{subject} would join {job.name}, which was approved without it"
             )
 
@@ -129,7 +146,9 @@ def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
                 yield job
 
 
-def _matches(facts: Facts, job: Job, domain: str, subject: str, now_ms: int) -> tuple[bool, bool]:
+def _evaluate_job_filters(
+    facts: Facts, job: Job, domain: str, subject: str, now_ms: int
+) -> tuple[bool, bool]:
     """Returns whether a job selects a node, and whether the node meets the job's condition."""
     node, owner = find_node(facts, subject, within=domain), job.rollout.owner
     if node is None or owner not in path_to(facts, domain):
@@ -144,5 +163,5 @@ def _matches(facts: Facts, job: Job, domain: str, subject: str, now_ms: int) -> 
     return is_selected, is_eligible
 
 
-def _content(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:
+def _content_identity(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:
     return artifact.kind, artifact.component, artifact.version, artifact.digest

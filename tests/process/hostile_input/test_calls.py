@@ -12,7 +12,7 @@ from google.protobuf import duration_pb2, message_factory, struct_pb2
 from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 from google.protobuf.message import Message
 
-from controller.rpc.calls import REFUSALS_BURST, REFUSALS_PER_S
+from controller.rpc.calls import REJECTIONS_BURST, REJECTIONS_PER_S
 from souverix.v1 import (
     audit_pb2,
     command_pb2,
@@ -288,4 +288,4 @@ def test_a_flood_of_refusals_writes_a_bounded_number_of_audit_entries(attacked: 
             attacked.root.update_policy(ROOT, f"no-such-policy-{number}", "v1")
     written = attacked.audit_entries() - before
     # Refusals of the test before may be written only now, so two bursts can meet.
-    assert written <= 2 * REFUSALS_BURST + REFUSALS_PER_S * (time.monotonic() - began_s)
+    assert written <= 2 * REJECTIONS_BURST + REJECTIONS_PER_S * (time.monotonic() - began_s)

@@ -24,7 +24,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
 
-from controller.rpc.calls import REFUSALS_BURST, REFUSALS_PER_S
+from controller.rpc.calls import REJECTIONS_BURST, REJECTIONS_PER_S
 from souverix.v1 import audit_pb2, command_pb2, node_pb2
 from tests.release.fuzzing.fuzzed_requests import RequestMaker, Vocabulary
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
@@ -253,7 +253,7 @@ def test_every_method_bears_whatever_is_sent(federation: LocalFederation, seed: 
         assert '"level": "error"' not in log, again + log[-4000:]
         audited = refusals_audited(clients)
         # The time ends here, because the controller can refuse a call after its caller has given up.
-        assert 0 < audited <= REFUSALS_BURST + REFUSALS_PER_S * (time.monotonic() - began_s)
+        assert 0 < audited <= REJECTIONS_BURST + REJECTIONS_PER_S * (time.monotonic() - began_s)
         clients.create_policy(DOMAIN, "afterwards", "v1")
     # Both kinds must come back: what is always refused, or never, tries nothing.
     assert tally.answered > len(methods)

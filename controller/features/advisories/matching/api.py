@@ -35,7 +35,7 @@ from controller.fleet.twin.fields import check_id
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
-from controller.rpc.paging import PageBudget, listed, page_of
+from controller.rpc.paging import PageBudget, paginate, parse_page
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import select_nodes
 from controller.rpc.services import Part
@@ -107,7 +107,7 @@ class VulnerabilityQueries(Part):
         """Finds the nodes that have a vulnerability. Raises `InvalidWrite` for a text that is no id."""
         if not _ID.fullmatch(id_ := request.vulnerability):
             raise InvalidField("vulnerability", f"{id_[:80]!r} is no id such as CVE-2021-44228")
-        page, domains = page_of(request), Scope(self._replica, request).domains()
+        page, domains = parse_page(request), Scope(self._replica, request).domains()
         async with self._turn:
             survey = await self._survey(request, domains)
             found = await asyncio.to_thread(find_exposure, request, survey)
@@ -159,7 +159,9 @@ def list_page(request: Any, survey: Survey) -> Any:
             survey, matched, survey.findings(matched), include_suppressed=request.include_suppressed
         )
 
-    return listed(request, shown, message, counts=counts_of(present), coverage=coverage_of(survey))
+    return paginate(
+        request, shown, message, counts=counts_of(present), coverage=coverage_of(survey)
+    )
 
 
 class Found(NamedTuple):

@@ -26,7 +26,7 @@ from controller.fleet.twin.node import NodeAt
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
-from controller.rpc.paging import PageBudget, page_of
+from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import select_nodes
 from controller.rpc.services import Part
@@ -56,7 +56,7 @@ class SbomQueries(Part):
     ) -> artifact_pb2.FindAffectedNodesResponse:
         """Finds the nodes that run a component."""
         question = read_question(request.purl, request.version_range)
-        page = page_of(request)
+        page = parse_page(request)
         domains = Scope(self._replica, request).domains()
         matches = await asyncio.to_thread(self._sboms.store.find, question)
         ranks = DocumentRanks(matches)

@@ -54,7 +54,7 @@ def _tokens_name_any_event() -> Iterator[None]:
         return Walk(reader, starts, is_always_visible)
 
     with (
-        patch.object(node_past.PastReader, "event", event),
+        patch.object(node_past.HistoryReader, "event", event),
         patch.object(node_history, "Walk", walk),
     ):
         yield

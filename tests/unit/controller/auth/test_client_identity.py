@@ -17,7 +17,7 @@ from controller.auth.client_identity import (
     identity_scope,
     uses_tls,
 )
-from controller.rpc.calls import caller_of
+from controller.rpc.calls import get_caller
 from federation.state.retirement import retirement_key
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import to_der
@@ -186,10 +186,10 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
     call: Any = SecuredCall(leaf(region, "region-a"))
     assert uses_tls(call)
     with identity_scope(region.authenticator.of_call(call)):
-        caller = caller_of(call)
+        caller = get_caller(call)
     assert (caller.principal, caller.issued_by) == ("user:alice", "region-a")
     assert current_client() is None
-    assert caller_of(call).principal == "user:anonymous", "unjudged, and still not user:admin"
+    assert get_caller(call).principal == "user:anonymous", "unjudged, and still not user:admin"
 
 
 def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None:

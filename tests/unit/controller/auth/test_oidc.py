@@ -16,7 +16,7 @@ from controller.auth import oidc as module
 from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import check_client, current_client, identity_scope
 from controller.auth.oidc import OidcAuthenticator
-from controller.rpc.calls import caller_of
+from controller.rpc.calls import get_caller
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.identity import Kind
 from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
@@ -81,13 +81,13 @@ def test_the_caller_is_whom_the_token_names_bounded_by_the_domain_that_took_it(
 ) -> None:
     call: Any = Call(shown(listener.token()))
     with identity_scope(listener.people.of_call(call)):
-        caller = caller_of(call)
+        caller = get_caller(call)
     assert (caller.principal, caller.issued_by, caller.groups) == (
         "oidc:alice@corp",
         "region-a",
         ("group:noc@corp",),
     )
-    assert caller_of(call).principal == "user:anonymous", "unjudged, and still not user:admin"
+    assert get_caller(call).principal == "user:anonymous", "unjudged, and still not user:admin"
 
 
 @pytest.mark.parametrize("scheme", ["bearer", "BEARER"])

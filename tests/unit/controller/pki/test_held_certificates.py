@@ -20,10 +20,10 @@ from controller.config.sections import (
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.credentials import CERTIFICATE_EXPIRING
 from controller.fleet.attention.signals import CertificateSignal, Signals
-from controller.pki.held_certificates import HeldCertificates
+from controller.pki.held_certificates import CertificateInventory
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
-from controller.pki.own_renewal import OwnRenewal
+from controller.pki.own_renewal import ControllerCertificateRenewer
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
@@ -37,7 +37,7 @@ DOMAIN = "edge-zone-a1"
 
 def held_by(
     files: TrustFiles, data_dir: Path | None = None
-) -> tuple[HeldCertificates, CertificateAuthenticator]:
+) -> tuple[CertificateInventory, CertificateAuthenticator]:
     directory = files.certificate.parent
     config = ControllerConfig(
         ControllerSection(f"{DOMAIN}-control", DOMAIN, directory),
@@ -49,8 +49,8 @@ def held_by(
     if data_dir is not None:
         store = KeyStore(data_dir)
         issuer = Issuer(CaSection(), DOMAIN, authenticator, store)
-        renewal = OwnRenewal(issuer, authenticator.credentials, store)
-    return HeldCertificates(config, authenticator, renewal, dict), authenticator
+        renewal = ControllerCertificateRenewer(issuer, authenticator.credentials, store)
+    return CertificateInventory(config, authenticator, renewal, dict), authenticator
 
 
 def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
@@ -59,7 +59,7 @@ def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
     config = ControllerConfig(
         ControllerSection("c", DOMAIN, Path()), TrustSection("00" * 32, Path("key.pem"))
     )
-    assert HeldCertificates(config, None, None, dict).current() == []
+    assert CertificateInventory(config, None, None, dict).current() == []
 
 
 async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_are_known(

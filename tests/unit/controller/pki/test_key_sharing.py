@@ -12,7 +12,7 @@ import pytest
 
 from controller.eventlog.port import Leadership
 from controller.features import access, peers, policies
-from controller.pki.key_sharing import POLL_INTERVAL_S, RECORD
+from controller.pki.key_sharing import POLL_INTERVAL_S, RECORD_NAME
 from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import signing_key_pb2
@@ -100,7 +100,9 @@ async def test_rotations_at_the_same_time_follow_each_other(replicas: list[Contr
 async def test_a_leader_puts_back_a_record_that_was_lost(replicas: list[Controller]) -> None:
     leader, _, absent = replicas
     reply = await rotate(leader)
-    await leader.log.put_record(Leadership(leader.replica.journal().fencing_token), RECORD, b"")
+    await leader.log.put_record(
+        Leadership(leader.replica.journal().fencing_token), RECORD_NAME, b""
+    )
     await leader.stop()
     await leader.start()
     await leader.idle()
@@ -132,6 +134,6 @@ async def test_no_private_key_is_in_the_store_in_clear(replicas: list[Controller
     await rotate(leader)
     key = leader.replica.signer.current.pem.splitlines()[1]
     stored = b"".join(path.read_bytes() for path in leader.log_path.parent.glob("log.sqlite*"))
-    assert (await leader.log.get_record(RECORD))[:32] in stored
+    assert (await leader.log.get_record(RECORD_NAME))[:32] in stored
     assert key not in stored
     assert b"PRIVATE KEY" not in stored

@@ -12,12 +12,12 @@ from controller.config.sections import TlsSection
 from controller.pki.credentials import read_credentials
 from controller.pki.key_envelope import seal, unseal
 from controller.pki.key_store import (
-    AUTHORITY,
+    CA_ENTRY,
     MAX_SIGNING_KEYS,
     NEXT_SIGNING_KEY,
     KeyStore,
     SharedKeys,
-    authority_pem,
+    ca_to_pem,
 )
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
@@ -44,7 +44,7 @@ def test_an_authority_is_there_after_a_restart_and_only_for_its_owner(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     authority = certificate_tree.authorities[REGION]
-    KeyStore(tmp_path).begin(Ed25519Signer.generate(), {AUTHORITY: authority_pem(authority)})
+    KeyStore(tmp_path).begin(Ed25519Signer.generate(), {CA_ENTRY: ca_to_pem(authority)})
 
     found = KeyStore(tmp_path).authority(utc_now())
 

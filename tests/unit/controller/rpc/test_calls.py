@@ -19,7 +19,13 @@ from grpc_status import rpc_status
 from controller.auth.caller import Caller
 from controller.errors.exceptions import JournalOverloaded, ServiceError
 from controller.rpc import calls
-from controller.rpc.calls import ANONYMOUS, REFUSALS_BURST, CallInterceptor, RefusalAudit, caller_of
+from controller.rpc.calls import (
+    ANONYMOUS,
+    REJECTIONS_BURST,
+    CallInterceptor,
+    RejectionAudit,
+    get_caller,
+)
 from federation.errors import DomainOutOfScope, NotFound
 from souverix.v1 import audit_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
@@ -38,7 +44,7 @@ class Scripted:
     open_streams: int = 0
 
     async def unary(self, request: Any, context: Any) -> Any:
-        self.callers.append(caller_of(context))
+        self.callers.append(get_caller(context))
         if self.raises is not None:
             raise self.raises
         return policy_pb2.GetPolicyResponse()
@@ -106,7 +112,7 @@ async def calling(root: Controller) -> AsyncIterator[Calling]:
         "Follow": grpc.unary_stream_rpc_method_handler(service.stream, parse, serialise),
         "Written": grpc.unary_stream_rpc_method_handler(service.writing, parse, serialise),
     }
-    server = grpc.aio.server(interceptors=[CallInterceptor(RefusalAudit(root.replica))])
+    server = grpc.aio.server(interceptors=[CallInterceptor(RejectionAudit(root.replica))])
     server.add_generic_rpc_handlers(
         (grpc.method_handlers_generic_handler("test.Service", handlers),)
     )
@@ -246,24 +252,24 @@ async def test_refusals_are_audited_at_a_bounded_rate_and_what_is_held_back_is_c
     now_s = 1000.0
     clock = SimpleNamespace(monotonic=lambda: now_s)
     monkeypatch.setattr("controller.rpc.calls.time", clock)
-    audit = RefusalAudit(calling.served.replica)
+    audit = RejectionAudit(calling.served.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
-    for _ in range(REFUSALS_BURST + 7):
+    for _ in range(REJECTIONS_BURST + 7):
         await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
-    assert len(calling.audited()) == REFUSALS_BURST
-    now_s += 1 / calls.REFUSALS_PER_S
+    assert len(calling.audited()) == REJECTIONS_BURST
+    now_s += 1 / calls.REJECTIONS_PER_S
     await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
-    assert [r.suppressed_count for r in calling.audited()] == [0] * REFUSALS_BURST + [7]
+    assert [r.suppressed_count for r in calling.audited()] == [0] * REJECTIONS_BURST + [7]
     now_s += 3600
-    for _ in range(REFUSALS_BURST + 1):
+    for _ in range(REJECTIONS_BURST + 1):
         await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
-    assert len(calling.audited()) == 2 * REFUSALS_BURST + 1
+    assert len(calling.audited()) == 2 * REJECTIONS_BURST + 1
 
 
 async def test_a_refusal_that_cannot_be_written_is_counted_in_the_next(
     calling: Calling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    audit = RefusalAudit(calling.served.replica)
+    audit = RejectionAudit(calling.served.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
     journal = calling.served.replica.journal()
 

@@ -9,7 +9,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.policies.api import PolicyMethods
-from controller.rpc.calls import RefusalAudit
+from controller.rpc.calls import RejectionAudit
 from controller.rpc.services import LocalCalls, Services
 from federation.errors import EtagMismatch
 from souverix.v1 import policy_pb2
@@ -30,7 +30,7 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
 def calls(root: Controller) -> LocalCalls:
     services = Services(root.replica)
     services.add(policy_pb2.DESCRIPTOR, PolicyMethods(root.replica), to=[])
-    return LocalCalls(RefusalAudit(root.replica), root.replica.authorizer, services)
+    return LocalCalls(RejectionAudit(root.replica), root.replica.authorizer, services)
 
 
 def creation(policy: str) -> bytes:

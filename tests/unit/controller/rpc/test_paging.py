@@ -2,7 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from controller.rpc.paging import MAX_PAGE_BYTES, MAX_PAGE_SIZE, MAX_TOKEN_BYTES, listed, page_of
+from controller.rpc.paging import (
+    MAX_PAGE_BYTES,
+    MAX_PAGE_SIZE,
+    MAX_TOKEN_BYTES,
+    paginate,
+    parse_page,
+)
 from federation.errors import InvalidWrite
 from souverix.v1 import node_pb2, policy_pb2
 
@@ -11,19 +17,19 @@ MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 
 def test_size_defaults_and_is_cut_to_the_largest() -> None:
-    assert page_of(node_pb2.ListNodesRequest()).size == 100
-    assert page_of(node_pb2.ListNodesRequest(page_size=5000)).size == MAX_PAGE_SIZE
+    assert parse_page(node_pb2.ListNodesRequest()).size == 100
+    assert parse_page(node_pb2.ListNodesRequest(page_size=5000)).size == MAX_PAGE_SIZE
 
 
 def test_token_outlives_a_change_of_page_size_but_not_of_the_query() -> None:
     request = node_pb2.ListNodesRequest(page_size=1)
-    request.page_token = page_of(request).token("a")
+    request.page_token = parse_page(request).token("a")
     request.page_size = 50
-    assert page_of(request).after == "a"
+    assert parse_page(request).after == "a"
 
     request.domain = "other"
     with pytest.raises(InvalidWrite, match="other fields"):
-        page_of(request)
+        parse_page(request)
 
 
 def policies_of(sizes: dict[str, int]) -> dict[str, policy_pb2.Policy]:
@@ -35,7 +41,7 @@ def pages(items: dict[str, policy_pb2.Policy], size: int = 100) -> list[list[str
     request = policy_pb2.ListPoliciesRequest(page_size=size)
     found = []
     while True:
-        reply = listed(request, sorted(items), items.get)
+        reply = paginate(request, sorted(items), items.get)
         assert reply.ByteSize() < MAX_MESSAGE_BYTES
         found.append([policy.id for policy in reply.policies])
         request.page_token = reply.next_page_token
@@ -46,10 +52,10 @@ def pages(items: dict[str, policy_pb2.Policy], size: int = 100) -> list[list[str
 def test_pages_cover_all_items_once_though_new_ones_come_between() -> None:
     items = policies_of(dict.fromkeys(("a", "b", "c", "d"), 10))
     request = policy_pb2.ListPoliciesRequest(page_size=2)
-    first = listed(request, sorted(items), items.get)
+    first = paginate(request, sorted(items), items.get)
     request.page_token = first.next_page_token
     items |= policies_of({"aa": 10})
-    second = listed(request, sorted(items), items.get)
+    second = paginate(request, sorted(items), items.get)
 
     assert [policy.id for policy in first.policies] == ["a", "b"]
     assert [policy.id for policy in second.policies] == ["c", "d"]
@@ -75,6 +81,6 @@ def test_what_has_gone_since_takes_no_place() -> None:
 @pytest.mark.parametrize("token", ["!", "bm9uc2Vuc2U", "W10", "x" * (MAX_TOKEN_BYTES + 1), "ü"])
 def test_token_that_was_not_made_here_is_refused(token: str) -> None:
     with pytest.raises(InvalidWrite) as caught:
-        page_of(node_pb2.ListNodesRequest(page_token=token))
+        parse_page(node_pb2.ListNodesRequest(page_token=token))
 
     assert caught.value.metadata["field"] == "page_token"

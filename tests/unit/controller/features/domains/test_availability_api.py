@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from controller.fleet.facts import timestamp
-from controller.rpc.past import PastReader
+from controller.rpc.past import HistoryReader
 from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
@@ -90,10 +90,10 @@ async def test_time_before_the_log_is_unknown_and_said(
     await went(root, AUTONOMOUS, 6, LIVE)
     await went(root, LIVE, 8, AUTONOMOUS)
 
-    async def gone(self: PastReader, place: Any) -> None:
+    async def gone(self: HistoryReader, place: Any) -> None:
         """The log starts after all events but the last."""
 
-    monkeypatch.setattr(PastReader, "event", gone)
+    monkeypatch.setattr(HistoryReader, "event", gone)
     ((node,), summary) = await reported(root)
     assert node.earlier_events_missing
     assert hours(node) == (16, 0, 8)

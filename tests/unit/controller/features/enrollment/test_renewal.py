@@ -17,7 +17,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.renewal import RenewalService
 from controller.pki import own_renewal
-from controller.rpc.calls import refusal_in
+from controller.rpc.calls import as_rejection
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.agent.v1 import renewal_pb2
@@ -208,7 +208,7 @@ async def test_that_no_authority_is_held_is_no_refusal_for_the_audit_log() -> No
             renewal_pb2.RenewCertificateRequest(), Caller("node:n1", "here")
         )
     assert caught.value.reason == "CA_UNAVAILABLE"
-    assert refusal_in(caught.value) is None
+    assert as_rejection(caught.value) is None
 
 
 async def test_nobody_of_a_domain_below_is_issued_a_certificate_of_this_one(

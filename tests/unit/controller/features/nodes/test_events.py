@@ -247,7 +247,7 @@ async def test_drift_events_agree_with_the_twin_of_every_time(
             expected = next(
                 (e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected
             )
-            facts = await past.facts_at(root.replica, [subject], time_ms)
+            facts = await past.nodes_at(root.replica, [subject], time_ms)
             try:
                 then = whole_node(facts, subject, Freshness(facts.state, "global", time_ms))
             except NotFound:

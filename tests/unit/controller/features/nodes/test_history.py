@@ -244,7 +244,7 @@ async def test_the_past_is_what_was_present_then(root: Controller, seed: int) ->
 
     for now_ms, nodes in remembered:
         for subject, wanted in nodes.items():
-            facts = await node_past.facts_at(replica, [subject], now_ms)
+            facts = await node_past.nodes_at(replica, [subject], now_ms)
             freshness = Freshness(replica.state, "global", now_ms)
             found = whole_node(facts, subject, freshness)
             assert found == wanted, (now_ms, subject)
@@ -271,7 +271,7 @@ async def test_a_list_of_the_past_is_what_was_listed_then(root: Controller, seed
 
     subjects = [s for s in replica.state.domains_of_subject if s.startswith("nodes/")]
     for now_ms, wanted in remembered:
-        facts = await node_past.facts_at(replica, subjects, now_ms, ahead=True)
+        facts = await node_past.nodes_at(replica, subjects, now_ms, ahead=True)
         freshness = Freshness(replica.state, "global", now_ms, past=facts)
         for subject in subjects:
             with contextlib.suppress(NotFound):
@@ -317,7 +317,7 @@ async def test_a_list_of_the_past_that_is_too_wide_or_too_far_is_refused(
 ) -> None:
     request = node_pb2.ListNodesRequest(as_of_time=Timestamp(seconds=1))
     assert not (await upgraded.stub.ListNodes(request)).nodes
-    monkeypatch.setattr(node_past, "MAX_AHEAD_BYTES", 1)
+    monkeypatch.setattr(node_past, "MAX_PREFETCH_BYTES", 1)
     code, info, _ = await refusal(upgraded.stub.ListNodes(request))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
     monkeypatch.setattr(node_past, "MAX_PAST_NODES", 0)
