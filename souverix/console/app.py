@@ -154,7 +154,7 @@ class Renderer:
         )
         self._templates.globals |= {
             "nodes_in": nodes_in,
-            "rollout_address": rollouts.rollout_url,
+            "rollout_url": rollouts.rollout_url,
             "declared_versions": declared_versions,
             "reported_versions": reported_versions,
             "format_versions": format_versions,
@@ -165,16 +165,16 @@ class Renderer:
             "MODES": display.MODES,
             "ACTIONS": ACTIONS,
             "mode_bar": charts.draw_mode_bar,
-            "progress": charts.draw_progress_bar,
-            "share": charts.draw_fraction_bar,
+            "progress_bar": charts.draw_progress_bar,
+            "fraction_bar": charts.draw_fraction_bar,
             "replay_bar": charts.draw_replay_bar,
             "percent": display.format_percent,
             "label": display.enum_label,
             "is_out_of_touch": is_out_of_touch,
             "format_action": commands.format_action,
             "audit": audit,
-            "step_of": attention.next_step_link,
-            "answer": commands.format_result,
+            "next_step_link": attention.next_step_link,
+            "format_result": commands.format_result,
             "duration": format_whole_duration,
         }
         self._templates.filters |= {
@@ -182,11 +182,11 @@ class Renderer:
             "due": _format_due,
             "rfc3339": display.format_time,
             "date": display.format_date,
-            "words": display.humanize_name,
-            "sentence": display.humanize_message,
+            "humanize_name": display.humanize_name,
+            "humanize_message": display.humanize_message,
             "short_name": display.short_name,
             "tone": display.state_tone,
-            "in_present": live_view_url,
+            "live_view_url": live_view_url,
             "number": display.format_number,
             "query": urlencode,
         }
@@ -196,7 +196,7 @@ class Renderer:
         template = self._templates.get_template(f"{view.template}.html")
         return template.render(title=view.title, **view.values)
 
-    def page(
+    def render_page(
         self,
         request: Request,
         view: PageView,
@@ -220,12 +220,12 @@ class Renderer:
             "content": content or self.render(view),
             "view": view,
             "live": live,
-            "here": relative_url(request),
+            "page_url": relative_url(request),
             "entry": frame.menu_entry(request.url.path),
             "at": at,
             "theme": request.cookies.get("theme", ""),
             "console": console,
-            "notice": console.desk.take_notice() if console else "",
+            "notice": console.form_handler.pop_notice() if console else "",
         }
         html = self.render(PageView("base", view.title, values))
         return HTMLResponse(apply_point_in_time(html, at) if at else html, status)
@@ -237,16 +237,16 @@ class Console:
     `user_name` is displayed on the sign-out button, and is empty for a single-user console.
     """
 
-    def __init__(self, client: AsyncClient, renderer: Renderer, person: str = "") -> None:
+    def __init__(self, client: AsyncClient, renderer: Renderer, user_name: str = "") -> None:
         self.client = client
-        self.person = person
+        self.user_name = user_name
         #: The most recently viewed domain. Pages without a domain of their own use it for their menu links.
         self.domain = ""
         #: The CSRF token, included in every form that writes.
         self.form_token = secrets.token_hex()
-        self.desk = FormHandler(client)
+        self.form_handler = FormHandler(client)
         self._renderer = renderer
-        self._live = LivePages(self._content)
+        self._live = LivePages(self._render_live_content)
         self._load_limit = asyncio.Semaphore(MAX_CONCURRENT_LOADS)
         #: Recently rendered pages by URL, displayed as stale content while the controller is unreachable.
         self._last_content: dict[str, str] = {}
@@ -261,9 +261,9 @@ class Console:
             if key := request.query_params.get("export"):
                 return export_csv(view, key, request.url.path.removeprefix("/domains"))
         except ClientError as error:
-            return self._page(request, *_error_page(error))
+            return self._build_response(request, *_error_page(error))
         is_live = view.is_live and not request.query_params.get("at")
-        return self._page(request, view, live=url if is_live else "")
+        return self._build_response(request, view, live=url if is_live else "")
 
     async def _load(self, url: str) -> PageView:
         """Runs the page loader that matches a URL. Raises `ClientError` if the URL is invalid or an RPC fails."""
@@ -280,16 +280,16 @@ class Console:
                         return await load(self.client, route_scope["path_params"], query)
                 except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
-                except Refused as refused:
-                    if refused.reason != HISTORY_QUERY_TOO_LARGE:
+                except Refused as rpc_error:
+                    if rpc_error.reason != HISTORY_QUERY_TOO_LARGE:
                         raise
                     domain = route_scope["path_params"].get("domain", "")
                     return await domains.show_children(
-                        self.client, domain, query["at"], refused.message
+                        self.client, domain, query["at"], rpc_error.message
                     )
         return PageView("empty", "Not found", {})
 
-    async def _content(self, url: str) -> str:
+    async def _render_live_content(self, url: str) -> str:
         """Renders a page for a live update, or its cached content with a warning if the controller is unreachable."""
         try:
             view = await self._load(url)
@@ -304,24 +304,24 @@ class Console:
             return self._renderer.render(
                 PageView("unreachable", "", {"error": str(error), "last_content": last_content})
             )
-        return self._cached(url, self._renderer.render(view))
+        return self._cache_content(url, self._renderer.render(view))
 
-    def _cached(self, url: str, content: str) -> str:
+    def _cache_content(self, url: str, content: str) -> str:
         self._last_content.pop(url, None)
         self._last_content[url] = content
         if len(self._last_content) > MAX_CACHED_PAGES:
             del self._last_content[next(iter(self._last_content))]
         return content
 
-    def _page(
+    def _build_response(
         self, request: Request, view: PageView, status: int = 200, live: str = ""
     ) -> Response:
         content = self._renderer.render(view)
         self.domain = view.path[-1] if view.path else self.domain
         if live:
-            self._cached(live, content)
-            self._live.forget(live)
-        return self._renderer.page(request, view, status, content, live, self)
+            self._cache_content(live, content)
+            self._live.evict(live)
+        return self._renderer.render_page(request, view, status, content, live, self)
 
     async def update(self, request: Request) -> Response:
         """Responds to a live update poll with the page's content, or with 204 if it is unchanged or not ready."""
@@ -340,7 +340,7 @@ class Console:
         """Returns whether a submitted form contains this console's CSRF token."""
         return hmac.compare_digest(str(form.get("token", "")).encode(), self.form_token.encode())
 
-    async def act(self, request: Request) -> Response:
+    async def handle_action(self, request: Request) -> Response:
         """Previews an action, or executes it if the user has confirmed the preview."""
         parameters: ImmutableMultiDict[str, Any] = request.query_params
         if request.method == "POST":
@@ -348,17 +348,19 @@ class Console:
                 max_files=0, max_fields=MAX_ACTION_FIELDS, max_part_size=MAX_ACTION_FIELD_BYTES
             )
         form = parse_form(parameters.multi_items())
-        is_sent = request.method == "POST" and self.has_valid_token(form)
+        is_submitted = request.method == "POST" and self.has_valid_token(form)
         form |= {"back": sanitize_local_url(form.get("back", "")), "token": self.form_token}
         try:
-            response = await self.desk.answer(request.path_params["action"], form, is_sent=is_sent)
+            response = await self.form_handler.handle(
+                request.path_params["action"], form, is_submitted=is_submitted
+            )
         except ClientError as error:
-            return self._page(request, *_error_page(error))
+            return self._build_response(request, *_error_page(error))
         if response is None:
-            return self._page(request, PageView("empty", "Not found", {}), 404)
+            return self._build_response(request, PageView("empty", "Not found", {}), 404)
         if response.view:
-            return self._page(request, response.view)
-        return RedirectResponse(response.address, 303)
+            return self._build_response(request, response.view)
+        return RedirectResponse(response.url, 303)
 
 
 @jinja2.pass_context
@@ -381,11 +383,11 @@ def relative_url(request: Request) -> str:
     return f"{request.url.path}?{query}" if query else request.url.path
 
 
-def sanitize_local_url(address: str) -> str:
+def sanitize_local_url(url: str) -> str:
     """Returns `url` if it is a path on this console, and "/" otherwise. This prevents open redirects."""
     # Browsers strip tabs and newlines, and treat "\" as "/". Either could turn a path into "//other-host".
-    is_local = address[:1] == "/" and address[1:2].isprintable() and address[1:2] not in ("/", "\\")
-    return address if is_local else "/"
+    is_local = url[:1] == "/" and url[1:2].isprintable() and url[1:2] not in ("/", "\\")
+    return url if is_local else "/"
 
 
 async def read_form(request: Request) -> Mapping[str, object]:

@@ -53,7 +53,9 @@ class KeyAuthenticator:
             return response
         if self._is_key(request.cookies.get(cookie, "")):
             return self._console
-        return self._renderer.page(request, PageView("locked", "Access key required", {}), 403)
+        return self._renderer.render_page(
+            request, PageView("locked", "Access key required", {}), 403
+        )
 
     def _is_key(self, key: str) -> bool:
         return hmac.compare_digest(key.encode(), self._key.encode())

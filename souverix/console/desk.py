@@ -30,11 +30,11 @@ class FormHandler:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._turn = asyncio.Lock()
-        self._answers: dict[str, FormResponse] = {}
+        self._lock = asyncio.Lock()
+        self._responses: dict[str, FormResponse] = {}
         self._notice = ""
 
-    async def answer(self, name: str, form: Form, *, is_sent: bool) -> FormResponse | None:
+    async def handle(self, name: str, form: Form, *, is_submitted: bool) -> FormResponse | None:
         """Previews or executes the action `name`, and returns the response, or None if the action does not exist.
 
         Raises:
@@ -47,14 +47,14 @@ class FormHandler:
         action = ACTIONS.get(name) or build_resource_action(name)
         if action is None:
             return None
-        form_id = (is_sent and form.get("form_id")) or secrets.token_hex(16)
+        form_id = (is_submitted and form.get("form_id")) or secrets.token_hex(16)
         # The key includes the values, because the browser's Back button lets a user reuse a form ID with new input.
         key = hashlib.sha256(repr((name, form_id, sorted(form.items()))).encode()).hexdigest()
-        async with self._turn:
-            response = self._answers.get(key)
+        async with self._lock:
+            response = self._responses.get(key)
             if response is None:
                 submission = FormSubmission(self._client, action, {**form, "form_id": form_id})
-                response = await submission.answer(is_sent=is_sent)
+                response = await submission.handle(is_submitted=is_submitted)
             if response.notice:
                 # A result panel can contain a secret, so cache a redirect instead.
                 duplicate_response = FormResponse(
@@ -62,13 +62,13 @@ class FormHandler:
                     form["back"],
                     "This form was already submitted. Its result is shown only once.",
                 )
-                self._answers[key] = duplicate_response if action.result else response
-                self._notice = response.notice if response.address else ""
-            if len(self._answers) > MAX_CACHED_RESPONSES:
-                del self._answers[next(iter(self._answers))]
+                self._responses[key] = duplicate_response if action.result else response
+                self._notice = response.notice if response.url else ""
+            if len(self._responses) > MAX_CACHED_RESPONSES:
+                del self._responses[next(iter(self._responses))]
             return response
 
-    def take_notice(self) -> str:
+    def pop_notice(self) -> str:
         """Returns and clears the success message from the last submission."""
         notice, self._notice = self._notice, ""
         return notice

@@ -46,7 +46,7 @@ class Listing:
     #: The API response for this page.
     reply: Any = None
 
-    def address(self, page: str = "", **changes: str) -> str:
+    def url(self, page: str = "", **changes: str) -> str:
         """Returns the URL of a page (by default the first), preserving the filter and sort order."""
         # Omit `at`, because `apply_point_in_time` adds it to all links.
         query = {**self.query, "at": "", self.key: page, **changes}

@@ -26,16 +26,16 @@ IDLE_TTL_S = 10.0
 class _LivePage:
     rendering: asyncio.Future[str]
     started_s: float
-    asked_s: float
+    last_poll_s: float
     #: The previous render, which is served if the current one takes longer than `WAIT_S`.
     previous: str = ""
-    took_s: float = 0.0
+    duration_s: float = 0.0
 
-    def note_end(self, _: object) -> None:
-        self.took_s = time.monotonic() - self.started_s
+    def record_duration(self, _: object) -> None:
+        self.duration_s = time.monotonic() - self.started_s
 
     def is_due(self, now_s: float) -> bool:
-        period_s = min(max(TICK_S, self.took_s / MAX_BUSY_FRACTION), MAX_TICKS * TICK_S)
+        period_s = min(max(TICK_S, self.duration_s / MAX_BUSY_FRACTION), MAX_TICKS * TICK_S)
         return self.rendering.done() and now_s - self.started_s >= period_s
 
 
@@ -46,24 +46,24 @@ class LivePages:
         self._render = render
         self._pages: dict[str, _LivePage] = {}
 
-    async def content(self, address: str) -> str:
+    async def content(self, url: str) -> str:
         """Returns a page's latest content, or an empty string if its first render has not finished."""
         now_s = time.monotonic()
         for idle_url in [
-            key for key, entry in self._pages.items() if now_s - entry.asked_s > IDLE_TTL_S
+            key for key, entry in self._pages.items() if now_s - entry.last_poll_s > IDLE_TTL_S
         ]:
-            self.forget(idle_url)
-        page = self._pages.get(address)
+            self.evict(idle_url)
+        page = self._pages.get(url)
         if page is None or page.is_due(now_s):
-            previous = _result_if_ready(self._pages.pop(address).rendering) if page else ""
-            rendering = asyncio.ensure_future(self._render(address))
-            page = self._pages[address] = _LivePage(rendering, now_s, now_s, previous)
-            rendering.add_done_callback(page.note_end)
-        page.asked_s = now_s
+            previous = _result_if_ready(self._pages.pop(url).rendering) if page else ""
+            rendering = asyncio.ensure_future(self._render(url))
+            page = self._pages[url] = _LivePage(rendering, now_s, now_s, previous)
+            rendering.add_done_callback(page.record_duration)
+        page.last_poll_s = now_s
         await asyncio.wait([page.rendering], timeout=max(0, page.started_s + WAIT_S - now_s))
         return _result_if_ready(page.rendering) or page.previous
 
-    def forget(self, url: str) -> None:
+    def evict(self, url: str) -> None:
         """Evicts a page and cancels its render, so that stale content cannot replace newer content in a browser."""
         if (page := self._pages.pop(url, None)) is not None:
             page.rendering.cancel()

@@ -48,13 +48,13 @@ class LoginCodes:
         self._pending[code] = time.monotonic() + CODE_TTL_S, tokens
         return code
 
-    def person(self, code: str) -> str:
+    def get_user_name(self, code: str) -> str:
         """Returns the user name for a code, or an empty string if the code is unknown or has expired."""
         expires_s, tokens = self._pending.get(code, (0.0, None))
         return tokens.name if tokens is not None and time.monotonic() < expires_s else ""
 
     def redeem(self, code: str) -> UserTokens | None:
         """Consumes a code and returns its tokens, or None if the code is unknown or has expired."""
-        is_valid = bool(self.person(code))
+        is_valid = bool(self.get_user_name(code))
         _, tokens = self._pending.pop(code, (0.0, None))
         return tokens if is_valid else None

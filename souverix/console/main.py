@@ -49,7 +49,7 @@ def main() -> None:
 @_config_option
 def run(path: Path) -> None:
     """Serve the console until SIGTERM or SIGINT."""
-    _with_console(path, lambda shared: asyncio.run(shared.serve()), transient_code=EXIT_TEMPFAIL)
+    _with_console(path, lambda console: asyncio.run(console.serve()), transient_code=EXIT_TEMPFAIL)
 
 
 @main.command()

@@ -40,7 +40,7 @@ class SignInAttempt(NamedTuple):
     back: str
 
     @classmethod
-    def begin(cls, back: str) -> SignInAttempt:
+    def create(cls, back: str) -> SignInAttempt:
         """Creates an attempt with a random state, nonce and verifier."""
         return cls(secrets.token_urlsafe(), secrets.token_urlsafe(), secrets.token_urlsafe(), back)
 
@@ -52,7 +52,7 @@ class UserTokens(NamedTuple):
     #: Used to renew `token`. Empty if the token cannot be renewed.
     refresh_token: str
     #: A stable, unique identifier for the user.
-    person: str
+    user_id: str
     #: The user's display name.
     name: str
     expires_s: float
@@ -107,7 +107,7 @@ class OidcClient:
 
     async def redeem(self, code: str, attempt: SignInAttempt) -> UserTokens:
         """Exchanges an authorization code for tokens. Raises `SignInFailed` on failure."""
-        return await self._issue(
+        return await self._request_tokens(
             attempt.nonce,
             grant_type="authorization_code",
             code=code,
@@ -117,14 +117,14 @@ class OidcClient:
 
     async def renew(self, tokens: UserTokens) -> UserTokens:
         """Exchanges the refresh token for new tokens. Raises `SignInFailed` on failure."""
-        new_tokens = await self._issue(
+        new_tokens = await self._request_tokens(
             "", grant_type="refresh_token", refresh_token=tokens.refresh_token
         )
-        if new_tokens.person != tokens.person:
+        if new_tokens.user_id != tokens.user_id:
             raise SignInFailed("the renewed ID token belongs to a different user")
         return new_tokens._replace(refresh_token=new_tokens.refresh_token or tokens.refresh_token)
 
-    async def _issue(self, nonce: str, **form: str) -> UserTokens:
+    async def _request_tokens(self, nonce: str, **form: str) -> UserTokens:
         endpoints = await self._discover()
         # Fetch the keys every time, because providers rotate them. Do so before the token request, so that a failure
         # does not waste a single-use code or refresh token.

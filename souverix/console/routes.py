@@ -58,7 +58,7 @@ def create_app(authenticator: Authenticator) -> Starlette:
     routes = [
         Route("/live", require_auth(Console.update)),
         Route("/theme", _set_theme),
-        Route("/do/{action}", require_auth(Console.act), methods=["GET", "POST"]),
+        Route("/do/{action}", require_auth(Console.handle_action), methods=["GET", "POST"]),
         *authenticator.routes,
         *(Route(path, require_auth(Console.show)) for path in PAGES),
     ]

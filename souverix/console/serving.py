@@ -66,7 +66,7 @@ class SharedConsole:
         async with httpx.AsyncClient(
             verify=self._provider_tls, timeout=PROVIDER_TIMEOUT_S, **proxy
         ) as http:
-            provider = self._provider(http)
+            provider = self._create_oidc_client(http)
             sessions = SessionStore(provider, self._context, renderer, session_s)
             authenticator = SignInAuthenticator(
                 url, provider, LoginCodes(self._context), sessions, renderer
@@ -89,7 +89,7 @@ class SharedConsole:
                 reload_task.cancel()
                 await sessions.close()
 
-    def _provider(self, http: httpx.AsyncClient) -> OidcClient | None:
+    def _create_oidc_client(self, http: httpx.AsyncClient) -> OidcClient | None:
         sign_in = self.settings.sign_in
         if sign_in is None:
             return None

@@ -57,11 +57,13 @@ class SessionStore:
         self._session_s = session_s
         self._sessions: dict[str, _BrowserSession] = {}
 
-    async def begin(self, tokens: UserTokens) -> str:
+    async def create(self, tokens: UserTokens) -> str:
         """Creates a session and returns its secret key."""
         now_s = time.time()
         user_keys = [
-            key for key, session in self._sessions.items() if session.tokens.person == tokens.person
+            key
+            for key, session in self._sessions.items()
+            if session.tokens.user_id == tokens.user_id
         ]
         if len(user_keys) >= MAX_SESSIONS_PER_USER:
             await self.end(user_keys[0])
@@ -71,7 +73,7 @@ class SessionStore:
         existing_consoles = (
             session.console
             for session in self._sessions.values()
-            if session.tokens.person == tokens.person
+            if session.tokens.user_id == tokens.user_id
         )
         console = next(existing_consoles, None) or Console(
             AsyncClient(self._context), self._renderer, tokens.name
@@ -83,7 +85,7 @@ class SessionStore:
         self._use_newest_token(console)
         return key
 
-    async def console_of(self, key: str) -> Console | None:
+    async def get_console(self, key: str) -> Console | None:
         """Returns the console for a session key, or None if the session is unknown or expired. Renews its token
         if due.
         """
@@ -114,7 +116,7 @@ class SessionStore:
             session.tokens = await provider.renew(session.tokens)
             session.renew_s = _renewal_time_s(session.tokens)
         except SignInFailed as error:
-            _log.warning("failed to renew the token of %s: %s", session.console.person, error)
+            _log.warning("failed to renew the token of %s: %s", session.console.user_name, error)
             session.renew_s = time.time() + RENEW_RETRY_S
         self._use_newest_token(session.console)
 

@@ -24,7 +24,7 @@ class ControllerSection:
 
     #: The address of each replica's listener for token-authenticated users (`listen.user_address`).
     addresses: Annotated[
-        tuple[Address, ...], Rule("1 to 16 addresses", lambda given: 0 < len(given) <= 16)
+        tuple[Address, ...], Rule("1 to 16 addresses", lambda addresses: 0 < len(addresses) <= 16)
     ]
     #: PEM file with the trusted root CA certificates.
     ca: Path

@@ -49,8 +49,8 @@ class SignInAuthenticator:
         host = urlsplit(public_url).hostname or ""
         self.hosts: Sequence[str] = [f"[{host}]" if ":" in host else host]
         self.routes: Sequence[Route] = [
-            Route("/sign-in", self._begin),
-            Route(RETURN_PATH, self._finish),
+            Route("/sign-in", self._start_sign_in),
+            Route(RETURN_PATH, self._finish_sign_in),
             Route("/hand-over", self._issue_code, methods=["POST"]),
             Route("/enter", self._redeem_code, methods=["GET", "POST"]),
             Route("/sign-out", self._sign_out, methods=["POST"]),
@@ -58,13 +58,13 @@ class SignInAuthenticator:
 
     async def authenticate(self, request: Request) -> Console | Response:
         """See `Authenticator`."""
-        console = await self._sessions.console_of(self._session_key(request))
+        console = await self._sessions.get_console(self._session_key(request))
         return console or self._sign_in_page(request, relative_url(request))
 
     # OIDC sign-in.
 
-    async def _begin(self, request: Request) -> Response:
-        attempt = SignInAttempt.begin(sanitize_local_url(request.query_params.get("back", "")))
+    async def _start_sign_in(self, request: Request) -> Response:
+        attempt = SignInAttempt.create(sanitize_local_url(request.query_params.get("back", "")))
         try:
             if self._provider is None:
                 raise SignInFailed("no OIDC provider is configured for this console")
@@ -77,7 +77,7 @@ class SignInAuthenticator:
         )
         return response
 
-    async def _finish(self, request: Request) -> Response:
+    async def _finish_sign_in(self, request: Request) -> Response:
         cookie_fields = dict(parse_qsl(request.cookies.get(self._attempt_cookie, "")))
         attempt = SignInAttempt(*(cookie_fields.get(name, "") for name in SignInAttempt._fields))
         query = request.query_params
@@ -90,7 +90,7 @@ class SignInAuthenticator:
             tokens = await self._provider.redeem(query["code"], attempt)
         except SignInFailed as error:
             return self._sign_in_page(request, sanitize_local_url(attempt.back), str(error))
-        return await self._signed_in(request, tokens, sanitize_local_url(attempt.back))
+        return await self._start_session(request, tokens, sanitize_local_url(attempt.back))
 
     # Certificate sign-in.
 
@@ -108,29 +108,29 @@ class SignInAuthenticator:
         if request.method == "POST":
             tokens = self._login_codes.redeem(request.cookies.get(self._attempt_cookie, ""))
             if tokens is not None:
-                return await self._signed_in(request, tokens, "/")
+                return await self._start_session(request, tokens, "/")
         code = request.query_params.get("code", "")
-        user_name = self._login_codes.person(code)
+        user_name = self._login_codes.get_user_name(code)
         if not user_name:
             return self._sign_in_page(request, "/", "the link has expired or was already used")
-        response = self._renderer.page(
-            request, PageView("confirm-sign-in", "Sign in", {"person": user_name})
+        response = self._renderer.render_page(
+            request, PageView("confirm-sign-in", "Sign in", {"user_name": user_name})
         )
         self._set_cookie(response, self._attempt_cookie, code, ATTEMPT_TTL_S)
         return response
 
     # Sessions.
 
-    async def _signed_in(self, request: Request, tokens: UserTokens, back: str) -> Response:
+    async def _start_session(self, request: Request, tokens: UserTokens, back: str) -> Response:
         await self._sessions.end(self._session_key(request))
         response = RedirectResponse(back, 303)
-        self._set_cookie(response, self._session_cookie, await self._sessions.begin(tokens))
+        self._set_cookie(response, self._session_cookie, await self._sessions.create(tokens))
         self._set_cookie(response, self._attempt_cookie, "", 0)
         return response
 
     async def _sign_out(self, request: Request) -> Response:
         key = self._session_key(request)
-        console = await self._sessions.console_of(key)
+        console = await self._sessions.get_console(key)
         if console is not None and console.has_valid_token(await read_form(request)):
             await self._sessions.end(key)
         return RedirectResponse("/", 303)
@@ -152,4 +152,4 @@ class SignInAuthenticator:
             "has_provider": self._provider is not None,
             "url": self._url,
         }
-        return self._renderer.page(request, PageView("sign-in", "Sign in", values), 403)
+        return self._renderer.render_page(request, PageView("sign-in", "Sign in", values), 403)

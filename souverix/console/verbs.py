@@ -27,7 +27,9 @@ from souverix.v1 import controller_pb2
 #: The shutdown grace period for open browser connections.
 GRACE_S = 1
 
-_CONNECTION_HINT = "check the URL; if the console's certificate is from a private CA, set SSL_CERT_FILE to that CA's certificate"
+_CONNECTION_HINT = (
+    "check the URL; if the console uses a private CA, set SSL_CERT_FILE to the CA certificate"
+)
 
 
 @click.command("console", cls=Verb)

@@ -10,7 +10,7 @@ from souverix.client import AsyncClient, Refused, StatusCode
 T = TypeVar("T")
 
 #: Loads a page's data, given the API client, the path parameters and the query parameters. May raise `ClientError`.
-PageLoader = Callable[[AsyncClient, Mapping[str, str], Mapping[str, str]], Awaitable["View"]]
+PageLoader = Callable[[AsyncClient, Mapping[str, str], Mapping[str, str]], Awaitable["PageView"]]
 
 
 class PageView(NamedTuple):

@@ -131,7 +131,7 @@ def test_a_resolved_conflict_shows_what_replaced_the_winner(
     assert resolution in described
     assert re.search(r"\(current value\) +policy.components.app.configuration.a ", described)
     fleet.advance(seconds=2)
-    page = console_page(fleet, "/domains/zone/conflicts?state=settled").text
+    page = console_page(fleet, "/domains/zone/conflicts?state=resolved").text
     assert resolution in page
     assert "overruled" not in page
     assert len(set(re.findall(r", \d\d:\d\d:\d\d UTC", page))) == 2

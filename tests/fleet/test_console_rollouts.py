@@ -29,7 +29,7 @@ def fix_button(domain: str, command: str) -> str:
         domain=domain,
         next_step=f"souverixctl {command}",
     )
-    return next_step_link(item, "/").address
+    return next_step_link(item, "/").url
 
 
 @pytest.mark.parametrize(("action", "is_degraded"), [("abort", True), ("undo", False)])
@@ -79,8 +79,8 @@ def test_a_job_is_controlled_separately_from_a_policy_of_the_same_name(fleet: Fl
 
     console_page(fleet, "/do/pause-rollout?name=domains/global/jobs/sip&job=yes", {})
 
-    assert "Why it paused" in console_page(fleet, "/domains/global/jobs/sip").text
-    assert "Where it stands" in console_page(fleet, PAGE).text
+    assert "Pause reason" in console_page(fleet, "/domains/global/jobs/sip").text
+    assert "Rollout status" in console_page(fleet, PAGE).text
 
 
 def test_the_policy_form_shows_the_plan_and_the_current_waves(fleet: Fleet) -> None:
@@ -190,5 +190,5 @@ def test_the_button_of_a_declared_fix_leads_to_its_rollout_or_node(fleet: Fleet)
 
     for domain in ("global", "zone"):
         page = console_page(fleet, fix_button(domain, "rollout status global/sip"))
-        assert "Where it stands" in page.text
+        assert "Rollout status" in page.text
     assert fix_button("zone", "command apply-desired n1") == "/nodes/n1"

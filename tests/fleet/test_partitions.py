@@ -132,9 +132,9 @@ def test_lag_grows_during_a_partition_and_its_history_survives_a_restart(fleet: 
     overview = re.sub(r"<[^>]+>", "", console_page(fleet, "/").text)
     assert re.search(r"unreachable for [^\n]+\s+\d+ events pending", overview)
     page = console_page(fleet, "/domains/zone?window=hour").text
-    assert "Events that wait here for the domain" in page
+    assert "Events waiting to be sent to the domain" in page
     assert re.search(r"<title>[^<]+ UTC: \d+s</title>", page)
-    assert "UTC: not known</title>" in page  # The time before the federation existed.
+    assert "UTC: no data</title>" in page  # The time before the federation existed.
     assert console_page(fleet, "/domains/zone?window=century").status_code == 400
 
     root.restart()

@@ -90,6 +90,6 @@ def test_the_console_reports_an_unknown_outcome_and_repeating_the_form_writes_on
     with patch.object(Writer, "execute", lose_reply):
         page = console_page(fleet, "/do/ping?name=nodes/edge-1", {}, {}, {})
 
-    assert "its outcome is unknown. It is safe to repeat." in page.text
+    assert "its outcome is unknown. It is safe to retry." in page.text
     assert len(writes) == 2
     assert len(fleet.root.api.ListCommands(ListCommandsRequest()).commands) == 1

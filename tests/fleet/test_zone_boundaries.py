@@ -89,7 +89,7 @@ def test_withheld_data_is_missing_upstream_with_an_explanation(
     assert not root.node("edge-1").HasField("inventory")
     assert {kept.domain for kept in root.node("edge-1").restricted_data} == {"zone"}
     assert f"observations are {explanation}" in root.ctl("describe node edge-1").out
-    assert explanation in console_page(fleet, "/nodes/edge-1").text
+    assert "restricted to zone by its data policy" in console_page(fleet, "/nodes/edge-1").text
 
     zone.ctl("set domain zone --restrict-data blobs")
     fleet.advance(seconds=10)

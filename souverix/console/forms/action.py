@@ -100,7 +100,7 @@ class Field(NamedTuple):
     ) = None
     is_required: bool = False
     #: Whether the field is collapsed under "Advanced settings" while it has its default value.
-    is_rare: bool = False
+    is_advanced: bool = False
 
 
 class Panel(NamedTuple):
@@ -122,7 +122,7 @@ class FormDraft(NamedTuple):
     alert: str = ""
 
     @classmethod
-    def of(cls, form: Form) -> FormDraft:
+    def from_form(cls, form: Form) -> FormDraft:
         """Creates a draft that passes all form fields to the command unchanged."""
         return cls(form, {name: split_lines(text) for name, text in form.items()})
 
@@ -139,10 +139,10 @@ def pin_etags(get_request: Callable[..., Any]) -> PrepareHook:
 
     async def prepare(client: AsyncClient, form: Form) -> FormDraft:
         if form["etag"]:
-            return FormDraft.of(form)
+            return FormDraft.from_form(form)
         replies = [await client.call(get_request(name=name)) for name in target_names(form)]
         etags = (reply.ListFields()[0][1].etag for reply in replies)
-        return FormDraft.of({**form, "etag": "\n".join(etags)})
+        return FormDraft.from_form({**form, "etag": "\n".join(etags)})
 
     return prepare
 
@@ -168,14 +168,14 @@ class FormAction(NamedTuple):
     #: The label of the confirmation button. Defaults to the title.
     button: str = ""
     #: Whether `name` can have multiple values. If so, the preview must list all of them.
-    is_for_many: bool = False
+    allows_multiple: bool = False
 
 
 class FormResponse(NamedTuple):
     """The response to a form: either a page to render or a URL to redirect to."""
 
     view: PageView | None = None
-    address: str = ""
+    url: str = ""
     #: The success message, or empty if nothing was written.
     notice: str = ""
 

@@ -98,7 +98,7 @@ class CommandLine:
         option = self.options.get(name)
         return self.fields[name].is_required or bool(option and option.required)
 
-    def runs(self, values: FormValues) -> dict[str, list[str]]:
+    def build_runs(self, values: FormValues) -> dict[str, list[str]]:
         """Returns the command arguments for each target, by target name. Raises `BadInput` if a value is invalid."""
         names, etags = values.get("name") or [""], values.get("etag", ())
         if len(etags) not in (0, len(names)):
@@ -107,15 +107,17 @@ class CommandLine:
                 "go back and select the resources again",
             )
         return {
-            name: self._arguments({**values, "name": split_lines(name), "etag": split_lines(etag)})
+            name: self._build_arguments(
+                {**values, "name": split_lines(name), "etag": split_lines(etag)}
+            )
             for name, etag in zip_longest(map(abbreviate_name, names), etags, fillvalue="")
         }
 
-    def text(self, arguments: Sequence[str]) -> str:
+    def format_command(self, arguments: Sequence[str]) -> str:
         """Returns the shell-quoted souverixctl command with the given arguments."""
         return shlex.join([*self._path, *arguments])
 
-    def _arguments(self, values: FormValues) -> list[str]:
+    def _build_arguments(self, values: FormValues) -> list[str]:
         for name in self._placeholders:
             if any(value.startswith("-") for value in values.get(name, ())):
                 raise InvalidFieldValue(name, "a name cannot start with a dash")
@@ -131,10 +133,10 @@ class CommandLine:
                 for value in (
                     field_values if self.options[name].multiple else [" ".join(field_values)]
                 ):
-                    arguments += self._option(name, value)
+                    arguments += self._build_option(name, value)
         return arguments
 
-    def _option(self, name: str, value: str) -> list[str]:
+    def _build_option(self, name: str, value: str) -> list[str]:
         option = self.options[name]
         if option.is_flag:
             return option.secondary_opts[-1:] if value == "no" else [f"--{name}"]

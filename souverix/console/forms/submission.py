@@ -38,7 +38,7 @@ class FormInput(NamedTuple):
     kind: str
     choices: Mapping[str, str]
     is_required: bool
-    is_folded: bool
+    is_collapsed: bool
 
 
 class FormSubmission:
@@ -59,7 +59,7 @@ class FormSubmission:
             **{name: "\n".join(split_lines(text)) for name, text in form.items()},
         }
         self._names = target_names(form)
-        if not self._shows_targets():
+        if not self._are_targets_visible():
             raise BadInput(
                 "the URL does not identify which resources to change",
                 "go back and select the resources again",
@@ -70,7 +70,7 @@ class FormSubmission:
             ("outcome", "panel", "previewed", "lines", "alert", "changes"), ""
         )
 
-    async def answer(self, *, is_sent: bool) -> FormResponse:
+    async def handle(self, *, is_submitted: bool) -> FormResponse:
         """Returns the form with a preview or errors, or performs the write if `is_submitted` and the preview is
         confirmed.
 
@@ -78,7 +78,7 @@ class FormSubmission:
             ClientError: If the target resource cannot be read.
         """
         action, line = self._action, self._line
-        draft = FormDraft.of(self._form)
+        draft = FormDraft.from_form(self._form)
         if action.prepare:
             draft = await action.prepare(self._client, self._form)
         self._form = draft.form
@@ -91,37 +91,37 @@ class FormSubmission:
         for name in missing_fields:
             if not line.fields[name].label:
                 self._errors[""] = "Nothing is selected. Go back and select at least one resource."
-            elif is_sent:
+            elif is_submitted:
                 self._errors[name] = "This field is required."
         try:
             if draft.values is None:
-                self._page["alert"] = draft.alert or is_sent * "No changes to save."
+                self._page["alert"] = draft.alert or is_submitted * "No changes to save."
                 self._page["lines"] = list(
-                    map(line.text, line.runs({"name": self._names}).values())
+                    map(line.format_command, line.build_runs({"name": self._names}).values())
                 )
             else:
                 placeholders = {
                     name: [name.upper()] for name in missing_fields - line.options.keys()
                 }
-                runs = line.runs({**draft.values, **placeholders})
-                self._page["lines"] = list(map(line.text, runs.values()))
+                runs = line.build_runs({**draft.values, **placeholders})
+                self._page["lines"] = list(map(line.format_command, runs.values()))
                 if missing_fields <= {"reason"}:
                     await self._preview(draft.values)
-                    if is_sent and not missing_fields and self._is_confirmed():
+                    if is_submitted and not missing_fields and self._is_confirmed():
                         return await self._write(draft.values)
         except ClientError as error:
             name = wording.find_error_field(line, self._form, error)
             self._errors[name] = wording.format_error(line, error)
             self._page |= {"outcome": "", "panel": "", "previewed": ""}
-        return FormResponse(await self._view())
+        return FormResponse(await self._build_view())
 
-    def _shows_targets(self) -> bool:
+    def _are_targets_visible(self) -> bool:
         names, form = self._names, self._form
         if not names:
             return bool(form.get("domain") or not form.get("filter"))
         return (
             "name" in self._line.fields
-            and (len(names) == 1 or self._action.is_for_many)
+            and (len(names) == 1 or self._action.allows_multiple)
             and all(abbreviate_name(name).strip() for name in names)
         )
 
@@ -130,8 +130,8 @@ class FormSubmission:
         # The user enters the reason when confirming, so the dry run uses a placeholder.
         if line.is_required("reason") and not values.get("reason"):
             values = {**values, "reason": ["not confirmed yet"]}
-        outcome = await run_command(self._client, line, line.runs(values), self._form)
-        await self._show(outcome, action.preview)
+        outcome = await run_command(self._client, line, line.build_runs(values), self._form)
+        await self._display_outcome(outcome, action.preview)
         # The user confirms a digest of the previewed values. A generic preview lists only the targets, so editing a
         # visible field does not require another preview.
         previewed_values = {
@@ -163,23 +163,21 @@ class FormSubmission:
         return bool(confirmed_digest == self._page["previewed"])
 
     async def _write(self, values: FormValues) -> FormResponse:
-        action, runs = self._action, self._line.runs(values)
+        action, runs = self._action, self._line.build_runs(values)
         write_id = _digest(self._form["form_id"], action.command, runs)
         outcome = await run_command(self._client, self._line, runs, self._form, write_id)
         notice = wording.format_default_notice(action, self._line, outcome)
         # The write has already succeeded, so a failed follow-up read must not be reported as an error.
         with suppress(ClientError):
-            await self._show(outcome, action.result)
+            await self._display_outcome(outcome, action.result)
             if action.notice:
                 notice = await action.notice(self._client, outcome)
         notice += wording.format_caveats(outcome)
         if action.result or outcome.failures:
-            return FormResponse(await self._view(), notice=notice)
-        return FormResponse(
-            address=_created_resource_url(outcome) or self._form["back"], notice=notice
-        )
+            return FormResponse(await self._build_view(), notice=notice)
+        return FormResponse(url=_created_resource_url(outcome) or self._form["back"], notice=notice)
 
-    async def _show(self, outcome: FormOutcome, panel: Panel | None) -> None:
+    async def _display_outcome(self, outcome: FormOutcome, panel: Panel | None) -> None:
         failures = defaultdict(list)
         for name, error in outcome.failures.items():
             failures[wording.format_error(self._line, error)].append(name)
@@ -204,7 +202,7 @@ class FormSubmission:
             panel_values = await panel.load(self._client, outcome) if panel.load else {}
             self._page |= {"panel": panel.template, "loaded": panel_values}
 
-    async def _view(self) -> PageView:
+    async def _build_view(self) -> PageView:
         fields, form = self._line.fields, self._form
         hidden_fields = [name for name in fields if not fields[name].label]
         # These IDs are opaque, so omit them and let the preview describe the resource.
@@ -212,7 +210,7 @@ class FormSubmission:
         page = {
             **self._page,
             "errors": self._errors,
-            "inputs": [await self._input(field) for field in fields.values() if field.label],
+            "inputs": [await self._build_input(field) for field in fields.values() if field.label],
             "hidden": [
                 n for n in (*hidden_fields, "before", "back", "token", "form_id") if form.get(n)
             ],
@@ -223,7 +221,7 @@ class FormSubmission:
         path = (form["domain"],) if "domain" in page["hidden"] else ()
         return PageView("form", self._action.title, values, path, is_live=False)
 
-    async def _input(self, field: Field) -> FormInput:
+    async def _build_input(self, field: Field) -> FormInput:
         option, value = self._line.options.get(field.name), self._form[field.name]
         kind = "text"
         choices: Mapping[str, str] = {}
@@ -243,9 +241,9 @@ class FormSubmission:
         elif option and option.type.name.startswith("integer"):
             kind = "number"
         is_default = value == field.value or (kind, value) == ("checkbox", "no")
-        is_folded = field.is_rare and is_default and field.name not in self._errors
+        is_collapsed = field.is_advanced and is_default and field.name not in self._errors
         is_required = self._line.is_required(field.name)
-        return FormInput(field, "select" if choices else kind, choices, is_required, is_folded)
+        return FormInput(field, "select" if choices else kind, choices, is_required, is_collapsed)
 
 
 def _digest(*parts: object) -> str:

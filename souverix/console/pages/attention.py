@@ -34,7 +34,7 @@ class NextStepLink(NamedTuple):
     """
 
     text: str
-    address: str
+    url: str
 
 
 _NODE = NextStepLink("View node", "/nodes/{id}")
@@ -158,16 +158,16 @@ def next_step_link(item: attention_pb2.AttentionItem, back: str) -> NextStepLink
         query = urlencode({"filter": f"domain = {item.domain} AND ({node_filter})"})
         return NextStepLink(text, f"{domain_url}nodes?{query}")
     step = (_GROUP_STEPS.get(kind) if item.examples else None) or NEXT_STEPS.get(kind, _CONTROLLERS)
-    if is_about_nodes and (step is _CONTROLLERS or (step.address.startswith("/do/") and not back)):
+    if is_about_nodes and (step is _CONTROLLERS or (step.url.startswith("/do/") and not back)):
         step = _NODE
     if (
         "jobs" in item.resource.split("/")[-2:-1]
         and kind == "rollout blocked"
         and not item.examples
     ):
-        step = step._replace(address="jobs/{id}")
-    address = step.address.format(id=quote(short_name(item.resource)), back=quote(back))
-    return NextStepLink(step.text, address if address.startswith("/") else domain_url + address)
+        step = step._replace(url="jobs/{id}")
+    url = step.url.format(id=quote(short_name(item.resource)), back=quote(back))
+    return NextStepLink(step.text, url if url.startswith("/") else domain_url + url)
 
 
 def _policy_form_url(verb: str, name: str, options: list[str], back: str) -> str:
@@ -223,10 +223,10 @@ async def list_items(
     )
     values = {
         "domain": domain,
-        "found": listing,
+        "listing": listing,
         "state": state,
-        "denied": denials,
-        "cause_of": format_cause,
+        "denials": denials,
+        "format_cause": format_cause,
         "past": past,
     }
     return PageView("attention", "Needs attention", values, (domain,))

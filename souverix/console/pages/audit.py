@@ -14,8 +14,8 @@ from souverix.console.view import PageView
 from souverix.v1 import audit_pb2
 
 OUTCOMES = {
-    audit_pb2.AUDIT_OUTCOME_ALLOWED: "done",
-    audit_pb2.AUDIT_OUTCOME_DENIED: "refused",
+    audit_pb2.AUDIT_OUTCOME_ALLOWED: "allowed",
+    audit_pb2.AUDIT_OUTCOME_DENIED: "denied",
     audit_pb2.AUDIT_OUTCOME_REJECTED: "invalid",
     audit_pb2.AUDIT_OUTCOME_OBSERVED: "observed",
 }

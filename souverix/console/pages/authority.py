@@ -51,7 +51,7 @@ async def show_authority(
         "domain": domain,
         "controllers": dict.fromkeys(filter(None, controllers)),
         "blocker": await _get_transfer_blocker(client, domain, ancestors),
-        "below": paginate(children, query, _COLUMNS),
+        "children": paginate(children, query, _COLUMNS),
     }
     return PageView("authority", "Authority", values, (domain.id,))
 
@@ -81,17 +81,17 @@ def _unreachable_controller(domain: domain_pb2.Domain) -> str:
 async def _load_transfer_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
     domain = await _get_domain(client, outcome.request.domain)
     return {
-        "giver": domain.authority.record.master_of_record,
-        "lost": _unreachable_controller(domain),
+        "current_master": domain.authority.record.master_of_record,
+        "unreachable_controller": _unreachable_controller(domain),
     }
 
 
 async def _load_cancel_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
     """Loads the preview for cancelling a transfer. Raises `BadInput` if the command would start a new transfer."""
     parties = await _load_transfer_preview(client, outcome)
-    if parties["giver"] != outcome.request.to_controller:
+    if parties["current_master"] != outcome.request.to_controller:
         raise BadInput(
-            f"cannot cancel the transfer, because {parties['giver']} is already the master-of-record"
+            f"cannot cancel the transfer, because {parties['current_master']} is already the master-of-record"
         )
     return parties
 
@@ -121,7 +121,7 @@ _TRANSFER = FormAction(
     "Makes another controller the master-of-record for this domain. Nodes stay connected to their "
     "current controller.",
     "federation transfer-authority {domain} --to {to}",
-    preview=Panel("hand-over", _load_transfer_preview),
+    preview=Panel("transfer-preview", _load_transfer_preview),
     notice=_build_transfer_notice,
 )
 
@@ -138,7 +138,7 @@ ACTIONS = {
     "cancel-transfer": _TRANSFER._replace(
         title="Cancel transfer",
         description="The current master-of-record keeps its authority over the domain.",
-        preview=Panel("hand-over", _load_cancel_preview),
+        preview=Panel("transfer-preview", _load_cancel_preview),
         notice=_build_cancel_notice,
     ),
 }

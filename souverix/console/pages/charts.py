@@ -64,7 +64,7 @@ def draw_time_series(
     periods: Sequence[tuple[datetime, datetime, int | None]],
     scales: Iterable[int],
     format_value: Callable[[int], str],
-    usual: int,
+    baseline: int,
 ) -> Markup:
     """Draws a time series as a column chart.
 
@@ -94,10 +94,10 @@ def draw_time_series(
                 f"{start:%d %b %H:%M} to {end:%d %b %H:%M} UTC: {text}",
             )
         )
-    if 0 < usual <= axis_max:
+    if 0 < baseline <= axis_max:
         elements.append(
             Markup('<line class="usual" x1="0" x2="{0}" y1="{1:.1f}" y2="{1:.1f}"/>').format(
-                WIDTH, HEIGHT - HEIGHT * usual / axis_max
+                WIDTH, HEIGHT - HEIGHT * baseline / axis_max
             )
         )
     return Markup(
@@ -122,7 +122,7 @@ def _draw_bar(segments: Sequence[tuple[str, float]], label: str) -> Markup:
     for (style, _), width in zip(segments, widths, strict=True):
         rectangles += f'<rect class="{style}" x="{offset * scale:.1f}" width="{width * scale:.1f}" height="24"/>'
         offset += width
-    return Markup(  # noqa: S704 - Only the label is not ours, and it is escaped.
+    return Markup(  # noqa: S704 - The label is the only untrusted input, and it is escaped.
         f'<svg class="bar" viewBox="0 0 {WIDTH} 24" preserveAspectRatio="none" role="img"'
         f' aria-label="{escape(label)}">{rectangles}</svg>'
     )

@@ -28,7 +28,7 @@ class DriftRow(NamedTuple):
     #: The name of the node or policy that declares the desired value, if any.
     source: str = ""
     #: The field path to pass to the page that explains the desired value, or empty if there is no explanation.
-    why: str = ""
+    explain_path: str = ""
 
 
 class WaivedRow(NamedTuple):
@@ -41,12 +41,12 @@ class WaivedRow(NamedTuple):
 class StateComparison(NamedTuple):
     """A node's fields, grouped by drift status."""
 
-    different: list[DriftRow]
+    drifted: list[DriftRow]
     waived: list[WaivedRow]
     #: Fields that match their desired value or have none.
-    same: list[DriftRow]
+    matching: list[DriftRow]
     #: The number of drifted configuration fields that the controller omitted from its truncated list.
-    more_count: int
+    omitted_count: int
 
 
 def field_label(path: str) -> str:
@@ -73,14 +73,14 @@ def compare(node: node_pb2.Node) -> StateComparison:
         row.field for row in (*drifted_rows, *(waived_row.row for waived_row in waived_rows))
     }
     config = node.drift.config_drift
-    more_count = max(0, config.objects - len(config.details))
+    omitted_count = max(0, config.objects - len(config.details))
     matching_rows = [
         _with_source(row, sources)
         for row in _all_component_rows(node)
         if not _is_listed(row.field, listed_fields)
-        and (row.desired == row.actual or not more_count)
+        and (row.desired == row.actual or not omitted_count)
     ]
-    return StateComparison(drifted_rows, waived_rows, matching_rows, more_count)
+    return StateComparison(drifted_rows, waived_rows, matching_rows, omitted_count)
 
 
 def _drifted_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
@@ -143,7 +143,7 @@ def _policy_row(policy: drift_pb2.PolicyDrift) -> DriftRow:
     desired = f"{policy.policy} {policy.policy_version}".strip()
     actual = f"{policy.actual_policy} {policy.actual_version}".strip()
     return DriftRow(
-        "policy", desired, actual, enum_label(policy, "severity"), why="governing_policy"
+        "policy", desired, actual, enum_label(policy, "severity"), explain_path="governing_policy"
     )
 
 
@@ -222,4 +222,6 @@ def _with_source(row: DriftRow, sources: Mapping[str, str]) -> DriftRow:
         return row
     # An undeclared key has no source, but still links to the explanation page.
     source = sources.get(field, sources[outermost_path]) if row.desired else ""
-    return row._replace(source=source, why=f"effective_desired_state.desired_state.{field}")
+    return row._replace(
+        source=source, explain_path=f"effective_desired_state.desired_state.{field}"
+    )

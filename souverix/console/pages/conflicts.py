@@ -120,10 +120,10 @@ async def list_conflicts(
     )
     values = {
         "domain": domain,
-        "found": listing,
+        "listing": listing,
         "state": state,
-        "only": conflict_id,
-        "denied": denials,
+        "conflict_id": conflict_id,
+        "denials": denials,
         "compare": compare,
         "comparisons": comparisons,
         "past": past,
@@ -138,7 +138,7 @@ async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[st
         for side in conflict.values
         if side.controller == request.controller and request.sequence in (0, side.sequence)
     )
-    return {"conflict": conflict, "rows": compare(conflict), "chosen": selected_value}
+    return {"conflict": conflict, "rows": compare(conflict), "selected_value": selected_value}
 
 
 async def _build_restore_notice(client: AsyncClient, outcome: FormOutcome) -> str:

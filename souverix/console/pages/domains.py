@@ -66,9 +66,9 @@ async def show_domain(
         "domain": domain,
         "modes": [counts[mode] for mode in MODES if mode in counts],
         "healths": _health_counts(domain.summary),
-        "below": subdomains,
+        "subdomains": subdomains,
         "heat_map": heat_map,
-        "unusual": describe_anomalies,
+        "describe_anomalies": describe_anomalies,
         "past": past,
         "attention": attention,
         "rollouts": rollouts,
@@ -146,5 +146,5 @@ async def show_children(client: AsyncClient, name: str, at: str, reason: str) ->
     reply = await client.call(domain_pb2.ListDomainsRequest(domain=name, as_of_time=past))
     domain, *subdomains = reply.domains
     children = [subdomain for subdomain in subdomains if subdomain.parent == domain.id]
-    values = {"domain": domain, "below": children, "reason": reason, "past": past}
+    values = {"domain": domain, "subdomains": children, "reason": reason, "past": past}
     return PageView("past-too-large", domain.id, values, (domain.id,))

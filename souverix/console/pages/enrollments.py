@@ -96,10 +96,13 @@ ACTIONS = {
                 "uses",
                 "Number of machines",
                 hint="To enroll more than one machine, leave the node name empty.",
-                is_rare=True,
+                is_advanced=True,
             ),
             Field(
-                "valid-for", "Valid for", hint="For example, 2h. Defaults to one day.", is_rare=True
+                "valid-for",
+                "Valid for",
+                hint="For example, 2h. Defaults to one day.",
+                is_advanced=True,
             ),
         ),
         result=Panel("join-token"),
@@ -113,7 +116,7 @@ ACTIONS = {
         prepare=pin_etags(enrollment_pb2.GetEnrollmentRequest),
         preview=Panel("enrollment-decision"),
         notice=_build_decision_notice,
-        is_for_many=True,
+        allows_multiple=True,
     ),
     "reject-enrollment": FormAction(
         "Reject",
@@ -124,6 +127,6 @@ ACTIONS = {
         needs_reason=True,
         preview=Panel("enrollment-decision"),
         notice=_build_decision_notice,
-        is_for_many=True,
+        allows_multiple=True,
     ),
 }

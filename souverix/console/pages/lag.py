@@ -20,7 +20,7 @@ class LagWindow(NamedTuple):
     """A selectable time range, and the number of buckets that it is divided into."""
 
     length_s: int
-    part_count: int
+    bucket_count: int
 
 
 #: Time ranges by label. Their buckets are 1 minute, 15 minutes, 2 hours and 8 hours long.
@@ -50,7 +50,7 @@ BACKLOG_SCALES = tuple(digit * 10**power for power in range(1, 9) for digit in (
 class LagPeriod(NamedTuple):
     """A period with constant lag and backlog. A value is None if it was not measured."""
 
-    begin: datetime
+    start: datetime
     end: datetime
     behind_s: int | None
     waiting_events: int | None
@@ -84,16 +84,16 @@ async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
     """
     if window not in WINDOWS:
         raise ValueError(f"invalid time window {window}; must be one of: {', '.join(WINDOWS)}")
-    length_s, part_count = WINDOWS[window]
+    length_s, bucket_count = WINDOWS[window]
     end_s = int(datetime.now(UTC).timestamp())
     start_s = end_s - length_s + 60  # The window includes the current minute.
-    request = domain_pb2.GetDomainLagRequest(domain=domain, max_points=part_count)
+    request = domain_pb2.GetDomainLagRequest(domain=domain, max_points=bucket_count)
     request.start_time.FromSeconds(start_s)
     reply = await client.call(request)
     lag_periods = list(iter_periods(reply, start_s, end_s))
     usual = reply.usual
     lag_chart = draw_time_series(
-        [(period.begin, period.end, period.behind_s) for period in lag_periods],
+        [(period.start, period.end, period.behind_s) for period in lag_periods],
         LAG_SCALES_S,
         format_whole_duration,
         usual.behind.seconds,
@@ -101,7 +101,7 @@ async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
     backlog_chart = Markup()
     if any(period.waiting_events is not None for period in lag_periods):
         backlog_points = [
-            (period.begin, period.end, period.waiting_events) for period in lag_periods
+            (period.start, period.end, period.waiting_events) for period in lag_periods
         ]
         backlog_chart = draw_time_series(
             backlog_points, BACKLOG_SCALES, format_number, usual.waiting_events

@@ -44,8 +44,8 @@ FIRST_LINES_S = 2.0
 class _LogTunnel:
     """Sends and receives tunnel frames over a `ReadLogs` stream."""
 
-    def __init__(self, client: AsyncClient, first: ReadLogsRequest) -> None:
-        self._first = first
+    def __init__(self, client: AsyncClient, first_request: ReadLogsRequest) -> None:
+        self._first_request = first_request
         self._outgoing = asyncio.Queue[TunnelFrame | None]()
         self._replies = client.stream(self._requests)
         self._unread: list[TunnelFrame] = []
@@ -77,7 +77,7 @@ class _LogTunnel:
         """Yields one attempt's requests. Each attempt has its own queue, so an abandoned RPC cannot consume frames."""
         self._outgoing.put_nowait(None)
         outgoing = self._outgoing = asyncio.Queue()
-        yield self._first
+        yield self._first_request
         while frame := await outgoing.get():
             yield ReadLogsRequest(frame=frame)
 
@@ -89,19 +89,19 @@ class FollowedLog:
         self.id = secrets.token_hex(4)
         #: Why the log stream ended, or empty while it is open.
         self.end_reason = ""
-        self._end, self._read_bytes = b"", 0
-        self._shown, self._answered = asyncio.Event(), asyncio.Event()
+        self._tail, self._read_bytes = b"", 0
+        self._polled, self._has_response = asyncio.Event(), asyncio.Event()
         query = LogQuery(component=name, follow=True, tail_lines=TAIL_LINES)
         self.tunnel = _LogTunnel(client, ReadLogsRequest(node=node, logs=query))
-        self.task = spawn(first_done(self._read(), self._until_idle()), on_failure=None)
+        self.task = spawn(first_done(self._read(), self._wait_until_idle()), on_failure=None)
 
     async def text(self) -> str:
         """Returns the buffered lines with control characters escaped, and resets the idle timeout."""
-        self._shown.set()
+        self._polled.set()
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._answered.wait(), FIRST_LINES_S)
-        self._answered.set()
-        lines = self._end.decode(errors="backslashreplace").removesuffix("\n").split("\n")
+            await asyncio.wait_for(self._has_response.wait(), FIRST_LINES_S)
+        self._has_response.set()
+        lines = self._tail.decode(errors="backslashreplace").removesuffix("\n").split("\n")
         if self._read_bytes > MAX_SHOWN_BYTES:
             lines[0] = f"…{lines[0]}"
         return "\n".join(escape_unprintable(line.expandtabs()) for line in lines)
@@ -114,22 +114,22 @@ class FollowedLog:
             self.end_reason = error.message
         except TunnelError as error:
             self.end_reason = str(error)
-        self._answered.set()
+        self._has_response.set()
         # Keep showing the error instead of retrying, because every attempt adds an audit log entry.
         await asyncio.Event().wait()
 
     async def _append(self, data: bytes) -> None:
-        self._end = (self._end + data)[-MAX_SHOWN_BYTES:]
+        self._tail = (self._tail + data)[-MAX_SHOWN_BYTES:]
         self._read_bytes += len(data)
-        self._answered.set()
+        self._has_response.set()
         if self._read_bytes > MAX_READ_BYTES:
             raise TunnelError(f"reached the read limit of {format_size(MAX_READ_BYTES)}")
 
-    async def _until_idle(self) -> None:
+    async def _wait_until_idle(self) -> None:
         with suppress(TimeoutError):
             while True:
-                self._shown.clear()
-                await asyncio.wait_for(self._shown.wait(), IDLE_S)
+                self._polled.clear()
+                await asyncio.wait_for(self._polled.wait(), IDLE_S)
 
 
 #: Open logs by user client, node ID and log name. Signing out closes the client, which also closes its tunnels.

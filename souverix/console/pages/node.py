@@ -100,13 +100,13 @@ async def show_node(
     )
     values = {
         "node": node,
-        "present": live_details,
-        "compared": compare(node),
+        "live_details": live_details,
+        "comparison": compare(node),
         "installed": software_of(node),
         "writer": next(authors, ""),
         "steps": [(step, brought_by(step)) for step in node.steps],
         "events": [event_row(event) for event in change_events],
-        "stages": [
+        "lifecycle_events": [
             (event, _parse_document(event, lifecycle_pb2.LifecycleState()))
             for event in lifecycle_events
         ],
@@ -114,7 +114,7 @@ async def show_node(
             _parse_document(event, observation_pb2.LocalEvent()) for event in local_events
         ],
         **_build_timelines(node, link_events, lifecycle_events, query.get("span", ""), past),
-        "quoted": quote_filter_value,
+        "quote_filter_value": quote_filter_value,
         "counted": counted,
         "past": past,
     }
@@ -249,7 +249,7 @@ def _build_timelines(
     modes = list_changes(link_events, connectivity_pb2.LinkState, "mode")
     phases = list_changes(lifecycle_events, lifecycle_pb2.LifecycleState, "phase")
     now_s = past.seconds if past else time.time()
-    axis = TimeAxis.of(span, modes[-1][0] if modes else now_s, now_s)
+    axis = TimeAxis.for_span(span, modes[-1][0] if modes else now_s, now_s)
     bars = {"Connectivity": axis.periods(modes), "Lifecycle": axis.periods(phases)}
     return {"axis": axis, "bars": bars, "spans": SPANS}
 

@@ -7,13 +7,14 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from souverix.client import AsyncClient, Refused, StatusCode
 from souverix.client.software import format_versions, reported_versions
 from souverix.console.display import enum_label, parse_time
 from souverix.console.forms.action import ActionButton, get_denial_reason
 from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
 from souverix.console.lists import EXPORT_PAGE_SIZE, Columns, Listing, fetch_page, paginate
-from souverix.console.pages.counts import GROUP_BY_FIELDS, GROUP_COLUMNS, count_nodes
 from souverix.console.view import PageView
 from souverix.v1 import node_pb2
 
@@ -30,6 +31,28 @@ COLUMNS: Columns = {
     "As of": lambda node: node.drift.last_sync_time,
     "Labels": lambda node: ", ".join(map("=".join, sorted(node.spec.labels.items()))),
     "Tags": lambda node: ", ".join(node.spec.tags),
+}
+#: Labels of the suggested fields to group nodes by. Users can also enter any other filter field.
+GROUP_BY_FIELDS = {
+    "mode": "connectivity",
+    "domain": "domain",
+    "version": "version",
+    "components": "component",
+    "policy": "policy",
+    "component_type": "component type",
+    "phase": "phase",
+    "health": "health",
+    "tags": "tag",
+}
+
+#: The API's limit on the number of groups. Nodes in further groups are counted together.
+MAX_GROUPS = 1000
+
+GROUP_COLUMNS: Columns = {
+    "Value": lambda group: group.value,
+    "Nodes": lambda group: group.counts.node_count,
+    "Drifting": lambda group: group.counts.drifting_node_count,
+    "Not live": lambda group: group.counts.not_live_node_count,
 }
 
 
@@ -98,6 +121,31 @@ async def fetch_node_page(
     if query.get("export") and ((by_id := await fetch_ordered("")).total or 0) > EXPORT_PAGE_SIZE:
         return by_id
     return await fetch_ordered(query.get("order") or "urgency desc")
+
+
+async def count_nodes(
+    client: AsyncClient, domain: str, group_by: str, node_filter: str, past: Timestamp | None
+) -> node_pb2.CountNodesResponse | None:
+    """Counts nodes by the value of a field. Returns None if `group_by` is empty.
+
+    Args:
+        client: The user's API client.
+        domain: The domain whose subtree is counted.
+        group_by: The field to group by.
+        node_filter: A filter expression, or empty for all nodes.
+        past: The point in time to query, or None for the current state.
+    """
+    if not group_by:
+        return None
+    request = node_pb2.CountNodesRequest(
+        group_by=group_by,
+        domain=domain,
+        include_subtree=True,
+        filter=node_filter,
+        max_groups=MAX_GROUPS,
+        as_of_time=past,
+    )
+    return await client.call(request)
 
 
 def quote_filter_value(text: str) -> str:

@@ -30,7 +30,7 @@ SITE_COLUMNS: Columns = {
 async def show_outages(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
-    """Lists a domain's outages, and reports on the latest one that started by the Unix time in the `started_by` parameter."""
+    """Lists a domain's outages, and reports on the latest. The `by` parameter (a Unix time) selects an earlier one."""
     domain, started_by = path["domain"], query.get("by", "")
     name = f"domains/{domain}"
     outages, subtree, denial = await asyncio.gather(

@@ -49,7 +49,7 @@ async def find_packages(
     values = {
         "node": node,
         "text": text,
-        "found": paginate(matches, query, COLUMNS),
+        "listing": paginate(matches, query, COLUMNS),
         "has_packages": bool(packages),
     }
     return PageView("packages", "Packages", values, (node.domain,), is_live=False)

@@ -73,7 +73,7 @@ ACTIONS = {
                 "wave",
                 "Waves",
                 hint="One per line, such as 10%. Leave empty to keep the current waves.",
-                is_rare=True,
+                is_advanced=True,
             ),
         ),
         preview=PREVIEW,
@@ -107,7 +107,7 @@ ACTIONS = {
         preview=Panel("rollout-control", partial(_load_preview, "override")),
     ),
     **_define_control(
-        "approve", "Approves the content that was shown on the rollout page.", *_PROCEEDING_STATES
+        "approve", "Approves the content shown on the rollout page.", *_PROCEEDING_STATES
     ),
     **_define_control(
         "pause", "Stops starting new node updates. Updates in progress continue.", "paused"

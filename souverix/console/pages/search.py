@@ -30,7 +30,7 @@ class SearchMatch(NamedTuple):
     title: str
     domain: str
     state: str
-    address: str
+    url: str
 
 
 COLUMNS: Columns = {
@@ -77,7 +77,7 @@ async def show_results(
     matches.sort(key=lambda match: match.id != text.lower())
     values = {
         "text": text,
-        "named": exact_node_id,
+        "exact_node_id": exact_node_id,
         "matches": paginate(matches, query, COLUMNS, key="matches"),
         "packages": packages,
         "vulnerable": roots if is_vulnerability_id(text) and not past else (),
@@ -157,9 +157,9 @@ def _display_name(resource: Any) -> str:
 def _to_match(resource: Any) -> SearchMatch:
     kind = resource.DESCRIPTOR.name
     if kind == "Rollout":
-        address = rollout_url(resource.name)
+        url = rollout_url(resource.name)
         return SearchMatch(
-            kind, resource.id, "", resource.domain, format_rollout_state(resource), address
+            kind, resource.id, "", resource.domain, format_rollout_state(resource), url
         )
     domain = "".join(resource.path[-2:-1]) if kind == "Domain" else resource.domain
     return SearchMatch(kind, resource.id, _display_name(resource), domain, "", f"/{resource.name}")

@@ -57,7 +57,7 @@ async def find_package(
     )
     if is_vulnerability_id(request.purl):
         return await show_vulnerability(client, {**path, "id": request.purl}, query)
-    values: dict[str, Any] = {"asked": request, "nodes": None, "error": "", "package": package_in}
+    values: dict[str, Any] = {"request": request, "nodes": None, "error": "", "package": package_in}
     try:
         if request.purl:
             values["nodes"] = await _fetch_node_page(client, request, query)
@@ -82,14 +82,14 @@ async def show_vulnerability(
     )
     nodes = await _fetch_node_page(client, request, query)
     values = {
-        "asked": request,
+        "request": request,
         "nodes": nodes,
         "unknown": unknown_in(nodes.reply.counts),
         "package": package_in,
-        "place_of": place_of,
-        "fix_of": fix_of,
-        "state_of": exposure_label,
-        "why_of": why_of,
+        "format_location": place_of,
+        "format_fix": fix_of,
+        "exposure_label": exposure_label,
+        "format_reason": why_of,
     }
     return PageView("vulnerability", request.vulnerability, values, (request.domain,))
 

@@ -32,7 +32,7 @@ class StatePeriod(NamedTuple):
     """A period spent in one state, and its position on the axis."""
 
     state: str
-    begin: datetime
+    start: datetime
     left_pct: float
     width_pct: float
 
@@ -44,7 +44,7 @@ class TimeAxis(NamedTuple):
     end_s: float
 
     @classmethod
-    def of(cls, span: str, first_s: float, now_s: float) -> TimeAxis:
+    def for_span(cls, span: str, first_s: float, now_s: float) -> TimeAxis:
         """Creates the axis for `span`, or the shortest axis that includes `first_s` if `span` is not in `SPANS`."""
         candidate_spans = (
             name for name, (length_s, *_) in SPANS.items() if now_s - first_s <= length_s
@@ -71,7 +71,7 @@ class TimeAxis(NamedTuple):
                 start = datetime.fromtimestamp(start_s, UTC)
                 result.append(StatePeriod(state, start, round(left, 2), round(right - left, 2)))
             end_s = start_s
-        return sorted(result, key=lambda period: (-period.width_pct, period.begin))
+        return sorted(result, key=lambda period: (-period.width_pct, period.start))
 
     def _position(self, at_s: float) -> float:
         return round(max(0, 100 - 100 * (self.end_s - at_s) / SPANS[self.span][0]), 2)

@@ -55,6 +55,6 @@ async def list_vulnerabilities(
         return int(sum(count for _, count in reply.counts.ListFields())) - hidden_count
 
     listing = await fetch_page(client, request, query, COLUMNS, total=total)
-    values = {"domain": domain, "node": node, "found": listing, "COUNTS": COUNTS}
+    values = {"domain": domain, "node": node, "listing": listing, "COUNTS": COUNTS}
     # Live updates are off, because every refresh would scan the whole fleet.
     return PageView("vulnerabilities", "Vulnerabilities", values, (domain,), is_live=False)

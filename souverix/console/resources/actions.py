@@ -45,17 +45,21 @@ _ARGUMENTS: dict[str, tuple[str, list[Field]]] = {
 
 
 async def _load_access_preview(client: AsyncClient, outcome: FormOutcome) -> dict[str, Any]:
-    reply, is_taken = (
+    reply, is_revocation = (
         outcome.reply,
         isinstance(outcome.request, access_pb2.DeleteRoleBindingRequest),
     )
-    if is_taken:
+    if is_revocation:
         reply = await client.call(access_pb2.GetRoleBindingRequest(name=outcome.request.name))
-    return {"spec": reply.binding.spec, "domain": reply.binding.domain, "is_taken": is_taken}
+    return {
+        "spec": reply.binding.spec,
+        "domain": reply.binding.domain,
+        "is_revocation": is_revocation,
+    }
 
 
 async def _load_job_preview(client: AsyncClient, outcome: FormOutcome) -> dict[str, Any]:
-    return {"found": outcome.plan}
+    return {"preview": outcome.plan}
 
 
 _ACCESS = Panel("access-preview", _load_access_preview)

@@ -32,7 +32,7 @@ from souverix.trust.secret_values import PREFIX
 from souverix.v1.rollout_pb2 import RolloutWave
 
 #: The placeholder for an encrypted value. The value is preserved as long as its line is unchanged.
-SECRET = "(secret)"  # noqa: S105 it hides one
+SECRET = "(secret)"  # noqa: S105 - A placeholder, not a secret.
 
 #: Marks a list item that cannot be represented on one line, such as a label with a newline. Lists are replaced as a
 #: whole, so saving such a list would alter the item.
@@ -52,7 +52,7 @@ class ResourceEditor:
         editable_options = {
             name: option
             for name, option in options.items()
-            if self._lines(empty_spec, name) is not None
+            if self._field_lines(empty_spec, name) is not None
         }
         self.fields = build_fields(editable_options)
         self._labels = {field.name: field.label for field in self.fields}
@@ -67,22 +67,22 @@ class ResourceEditor:
             ClientError: If the resource cannot be read or `original` is invalid.
         """
         resource = self._kind.resource_in(await client.call(self._kind.get_request(form["name"])))
-        current = {name: self._lines(resource.spec, name) or [] for name in self._labels}
+        current = {name: self._field_lines(resource.spec, name) or [] for name in self._labels}
         original, merged = current, current
         if form.get("before"):
-            original = self._read(form["before"])
+            original = self._parse_original(form["before"])
             submitted = {
                 field: _with_component(resource.spec, field, split_lines(form[field]))
                 for field in current
             }
             merged = {
-                field: self._merged(field, original[field], submitted[field], current[field])
+                field: self._merge(field, original[field], submitted[field], current[field])
                 for field in current
             }
         changed_fields = [name for name in current if merged[name] != current[name]]
         values: dict[str, list[str]] = {}
         for name in changed_fields:
-            for option, value in self._changes(name, current[name], merged[name]):
+            for option, value in self._diff_options(name, current[name], merged[name]):
                 values.setdefault(option, []).append(value)
         alert = ""
         if any(line.partition("=")[2].strip() == SECRET for line in values.get("config", ())):
@@ -111,11 +111,11 @@ class ResourceEditor:
         return FormDraft(
             {**form, **texts, "etag": resource.etag, "before": json.dumps(current)},
             values or None,
-            [self._row(name, current[name], merged[name]) for name in changed_fields],
+            [self._change_row(name, current[name], merged[name]) for name in changed_fields],
             alert,
         )
 
-    def _read(self, text: str) -> dict[str, list[str]]:
+    def _parse_original(self, text: str) -> dict[str, list[str]]:
         try:
             document = json.loads(text)
             return {name: list(map(str, document[name])) for name in self._labels}
@@ -124,7 +124,7 @@ class ResourceEditor:
                 "the form's original values are missing or invalid; reopen the form"
             ) from error
 
-    def _merged(
+    def _merge(
         self, name: str, original: list[str], submitted: list[str], current: list[str]
     ) -> list[str]:
         """Returns a three-way merge of a field's lines, in which the user's edits take precedence."""
@@ -138,7 +138,7 @@ class ResourceEditor:
         edited_keys = set(map(key, (*added_lines, *_without(original, submitted))))
         return [*(line for line in current if key(line) not in edited_keys), *added_lines]
 
-    def _changes(self, name: str, old: list[str], new: list[str]) -> Iterator[tuple[str, str]]:
+    def _diff_options(self, name: str, old: list[str], new: list[str]) -> Iterator[tuple[str, str]]:
         """Yields the (option, value) pairs that change a field from `old` to `new`."""
         option = self._options[name]
         if option.name in _PER_KEY_OPTIONS:
@@ -150,12 +150,12 @@ class ResourceEditor:
         else:
             yield (name, "no") if option.secondary_opts else ("unset", name)
 
-    def _row(self, name: str, old: list[str], new: list[str]) -> tuple[str, str, str]:
+    def _change_row(self, name: str, old: list[str], new: list[str]) -> tuple[str, str, str]:
         if self._options[name].name in _PER_KEY_OPTIONS:
             old, new = _without(old, new), _without(new, old)
         return self._labels[name], "\n".join(old), "\n".join(new)
 
-    def _lines(self, spec: Any, name: str) -> list[str] | None:
+    def _field_lines(self, spec: Any, name: str) -> list[str] | None:
         """Returns a field's value in its option's syntax, or None if a form cannot edit it."""
         if name == "config" and "unset-config" in self._options:
             return [

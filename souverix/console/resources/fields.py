@@ -54,7 +54,7 @@ _LABELS_AND_HINTS = {
     "requires-online": ("Only while online", ""),
     "role": (
         "Role",
-        ("Viewers have read access. Operators can also manage nodes. Domain admins can also edit "
+        ("Viewers have read access. Operators also manage nodes. Domain admins also edit "
 "policies and grant access."),
     ),
     "tag": ("Tags", "One per line."),
@@ -80,12 +80,12 @@ def build_fields(options: Mapping[str, click.Option]) -> list[Field]:
                 hint += (
                     f" One per line. Allowed values: {choices}." if choices else " One per line."
                 )
-        is_rare = (
+        is_advanced = (
             len(options) > COLLAPSE_THRESHOLD
             and name not in _COMMON_OPTIONS
             and not option.required
         )
-        fields.append(Field(name, label, hint=hint, is_rare=is_rare))
+        fields.append(Field(name, label, hint=hint, is_advanced=is_advanced))
     return fields
 
 

@@ -40,9 +40,9 @@ _CREATE_ACTIONS = {"token": "add-node"}
 
 #: Display labels for CLI headings and API field names that would be unclear in the console.
 _LABELS = {
-    "age": "written", "at": "controller", "last controller": "controller", "marks": "notes",
+    "age": "updated", "at": "controller", "last controller": "controller", "marks": "notes",
     "binding": "name", "create time": "created", "subtree": "including subdomains",
-    "update principal": "updated by", "update time": "written", "effective": "effective", "id": "name",
+    "update principal": "updated by", "update time": "updated", "id": "name",
     "min battery pct": "minimum battery charge (%)",
 }  # fmt: skip
 #: Fields and columns that repeat the page heading or are only useful to API clients.
@@ -120,9 +120,9 @@ async def _show_list(
             "buttons": await _load_buttons(
                 client, kind_name, ["edit", "delete"], domain, listed_domains
             ),
-            "domain_of": _resource_domain,
-            "old": await _list_unreachable_domains(client, domain, subtree=True),
-            "above": {
+            "resource_domain": _resource_domain,
+            "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=True),
+            "ancestors": {
                 ancestor: await get_denial_reason(client, _find_method(kind, "List"), ancestor)
                 for ancestor in getattr(reply, "inherited_from", ())
             },
@@ -177,7 +177,7 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "declared": _field_rows(resource.spec) if hasattr(resource, "spec") else [],
         "state": _field_rows(resource, *_HIDDEN_FIELDS),
         "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
-        "old": await _list_unreachable_domains(client, domain, subtree=False),
+        "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=False),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)
     return PageView("resource", title, values, (domain,))

@@ -1,10 +1,10 @@
 // Polls for page updates, warns when the console server is unreachable, and adds local-time tooltips to timestamps.
 "use strict";
 
-const TICK_MS = 1000;
-const MAX_SILENCE_MS = 5000;
+const POLL_INTERVAL_MS = 1000;
+const POLL_TIMEOUT_MS = 5000;
 
-function localTimes(root) {
+function addLocalTimeTooltips(root) {
   for (const time of root.querySelectorAll("time[datetime]:not([title])")) {
     const at = new Date(time.dateTime);
     time.title = `${at.toLocaleString()} (${time.dateTime})`;
@@ -24,26 +24,26 @@ function replaceContent(page, text) {
 }
 
 // Polls instead of streaming, because all tabs in a browser share six connections per host.
-async function follow(page) {
+async function pollForUpdates(page) {
   let shown = "";
   for (;;) {
-    await new Promise((resume) => setTimeout(resume, TICK_MS));
+    await new Promise((resume) => setTimeout(resume, POLL_INTERVAL_MS));
     if (document.hidden) continue;
     try {
-      const answer = await fetch(`${page.dataset.live}&shown=${shown}`, {signal: AbortSignal.timeout(MAX_SILENCE_MS)});
+      const response = await fetch(`${page.dataset.live}&shown=${shown}`, {signal: AbortSignal.timeout(POLL_TIMEOUT_MS)});
       // The user has lost access. Reload to show the error or the sign-in page.
-      if (answer.status === 403) return location.reload();
-      const text = await answer.text();
+      if (response.status === 403) return location.reload();
+      const text = await response.text();
       // Pause updates while the user is selecting rows. Without htmx, also pause while a form has focus, to keep its
       // input.
-      const isChoosing = page.querySelector(window.htmx ? "table :checked" : "table :checked, form :focus") !== null;
-      document.body.classList.toggle("lost", !answer.ok);
-      document.body.classList.toggle("choosing", isChoosing);
-      if (answer.status !== 200 || isChoosing) continue;
+      const isSelecting = page.querySelector(window.htmx ? "table :checked" : "table :checked, form :focus") !== null;
+      document.body.classList.toggle("lost", !response.ok);
+      document.body.classList.toggle("choosing", isSelecting);
+      if (response.status !== 200 || isSelecting) continue;
       if (window.htmx) await htmx.swap({text, sourceElement: page, target: page, swap: "innerMorph ignoreTitle:true"});
       else replaceContent(page, text);
-      shown = answer.headers.get("Page-Digest");
-      localTimes(page);
+      shown = response.headers.get("Page-Digest");
+      addLocalTimeTooltips(page);
       page.dispatchEvent(new Event("updated", {bubbles: true}));
     } catch {
       document.body.classList.add("lost");
@@ -57,7 +57,7 @@ document.addEventListener("focusin", ({target}) => {
 });
 
 document.addEventListener("DOMContentLoaded", () => {
-  localTimes(document);
+  addLocalTimeTooltips(document);
   const page = document.getElementById("page");
-  if (page.dataset.live) follow(page);
+  if (page.dataset.live) pollForUpdates(page);
 });

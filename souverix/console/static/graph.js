@@ -4,13 +4,13 @@
 {
   const MIN_ZOOM = 0.1, MAX_ZOOM = 3, STEP = 1.25;
   // Initially, fit the graph to the available width, within limits that keep the text readable.
-  const MIN_FIRST_ZOOM = 0.75, MAX_FIRST_ZOOM = 1.2;
+  const MIN_INITIAL_ZOOM = 0.75, MAX_INITIAL_ZOOM = 1.2;
   const PADDING_PX = 14, DRAG_PX = 5;
   const canvas = () => document.getElementById("canvas");
   const clamp = (value, min, max) => Math.min(Math.max(value, min), max);
-  const share = (side, room) => (room - PADDING_PX) / canvas().firstElementChild.getAttribute(side);
+  const zoomToFit = (side, available) => (available - PADDING_PX) / canvas().firstElementChild.getAttribute(side);
   const view = JSON.parse(sessionStorage.getItem(location.pathname)) ?? {};
-  let zoom, dragged = 0, spread = 0;
+  let zoom, dragDistance = 0, pinchDistance = 0;
 
   function setZoom(value) {
     zoom = clamp(value, MIN_ZOOM, MAX_ZOOM);
@@ -25,14 +25,14 @@
     const before = picture.getBoundingClientRect();
     setZoom(zoom * factor);
     view.zoom = zoom;
-    const after = picture.getBoundingClientRect(), grown = after.width / before.width;
-    canvas().scrollBy(after.x + (x - before.x) * grown - x, after.y + (y - before.y) * grown - y);
+    const after = picture.getBoundingClientRect(), scale = after.width / before.width;
+    canvas().scrollBy(after.x + (x - before.x) * scale - x, after.y + (y - before.y) * scale - y);
   }
 
-  function press(key) {
+  function handleZoomKey(key) {
     const height = parseFloat(getComputedStyle(canvas()).maxHeight);
-    const all = Math.min(share("width", canvas().offsetWidth), share("height", height), MAX_FIRST_ZOOM);
-    const factor = {"+": STEP, "=": STEP, "-": 1 / STEP, "0": all / zoom}[key];
+    const fitZoom = Math.min(zoomToFit("width", canvas().offsetWidth), zoomToFit("height", height), MAX_INITIAL_ZOOM);
+    const factor = {"+": STEP, "=": STEP, "-": 1 / STEP, "0": fitZoom / zoom}[key];
     if (factor) zoomBy(factor);
   }
 
@@ -41,37 +41,37 @@
     document.addEventListener(type, (event) => { if (event.target.closest?.(selector)) handle(event); }, {passive: false});
   }
 
-  on("click", ({target}) => press(target.dataset.zoom), "[data-zoom]");
-  on("keydown", (event) => { if (!event.ctrlKey && !event.metaKey) press(event.key); });
+  on("click", ({target}) => handleZoomKey(target.dataset.zoom), "[data-zoom]");
+  on("keydown", (event) => { if (!event.ctrlKey && !event.metaKey) handleZoomKey(event.key); });
   on("wheel", (event) => {
     if (!event.ctrlKey && !event.metaKey) return;
     event.preventDefault();
     zoomBy(clamp(1 - event.deltaY / 100, 1 / STEP, STEP), event.clientX, event.clientY);
   });
-  on("pointerdown", () => { dragged = spread = 0; });
+  on("pointerdown", () => { dragDistance = pinchDistance = 0; });
   on("dragstart", (event) => event.preventDefault());
   on("pointermove", (event) => {
     if (event.pointerType !== "mouse" || event.buttons !== 1) return;
-    dragged += Math.hypot(event.movementX, event.movementY);
+    dragDistance += Math.hypot(event.movementX, event.movementY);
     canvas().scrollBy(-event.movementX, -event.movementY);
   });
   on("touchmove", (event) => {
-    const [one, other] = event.touches;
-    if (!other) return;
+    const [first, second] = event.touches;
+    if (!second) return;
     if (event.cancelable) event.preventDefault();
-    const now = Math.hypot(one.clientX - other.clientX, one.clientY - other.clientY);
-    if (spread) zoomBy(now / spread, (one.clientX + other.clientX) / 2, (one.clientY + other.clientY) / 2);
-    spread = now;
+    const distance = Math.hypot(first.clientX - second.clientX, first.clientY - second.clientY);
+    if (pinchDistance) zoomBy(distance / pinchDistance, (first.clientX + second.clientX) / 2, (first.clientY + second.clientY) / 2);
+    pinchDistance = distance;
   });
   on("click", (event) => {
-    if (event.detail && dragged > DRAG_PX) event.preventDefault();
+    if (event.detail && dragDistance > DRAG_PX) event.preventDefault();
     else view.focus = event.target.closest("a")?.id;
   });
   addEventListener("pagehide", () => {
     sessionStorage.setItem(location.pathname, JSON.stringify({...view, left: canvas()?.scrollLeft, top: canvas()?.scrollTop}));
   });
 
-  setZoom(view.zoom ?? clamp(share("width", canvas().clientWidth), MIN_FIRST_ZOOM, MAX_FIRST_ZOOM));
+  setZoom(view.zoom ?? clamp(zoomToFit("width", canvas().clientWidth), MIN_INITIAL_ZOOM, MAX_INITIAL_ZOOM));
   canvas().scrollTo(view);
   // Restore keyboard focus. Scroll only after expanding or collapsing, which can move the element out of view.
   document.getElementById(view.focus)?.focus({preventScroll: !view.focus.startsWith("fold/")});

@@ -91,7 +91,7 @@ def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None
     assert "app:log.files" not in differing
     assert "app:log.files 3 by policy base of zone why? 3" in same
     assert "apply desired state succeeded" in shown
-    running.waits_for(f"/nodes/{FIRST}", "decided alone")
+    running.waits_for(f"/nodes/{FIRST}", "autonomous action")
     running.ctl("set", "desired-state", FIRST, "--version", "app=2.0")
     running.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
 
@@ -108,7 +108,7 @@ def test_a_node_that_returns_shows_how_much_of_its_backlog_has_arrived(running: 
     running.link.cut()
     running.waits_for(page, "autonomous for")
     running.link.heal()
-    wait_until(lambda: "reports have arrived" in running.local.read(page), "the backlog")
+    wait_until(lambda: "reports received" in running.local.read(page), "the backlog")
     running.waits_for(page, "live for")
 
 
@@ -116,11 +116,11 @@ def test_many_nodes_get_a_command_after_their_number_was_shown(running: Running)
     form = {"domain": TOP, "filter": f"id = {FIRST} OR id = {SECOND}"}
     assert "2 nodes" in running.operator.read(f"/domains/{TOP}/nodes?filter={form['filter']}")
     asked = running.operator.ask("ping", **form)
-    assert "2 nodes Domain Get it now" in asked
+    assert "2 nodes Domain Delivered now" in asked
     assert f"{ZONE} 2" in asked
     assert "has changed since" in running.operator.do("ping", **form, previewed="of 1 node")
     command = running.operator.do("ping", **form)
-    assert "Recorded: Ping" in command
+    assert "Request accepted: Ping" in command
     running.waits_for(f"/nodes/{SECOND}", "ping succeeded")
     assert "ping" not in running.operator.read(f"/nodes/{THIRD}")
 
@@ -128,15 +128,17 @@ def test_many_nodes_get_a_command_after_their_number_was_shown(running: Running)
 def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> None:
     some = {"domain": TOP, "filter": f"id = {SECOND} OR id = {THIRD}"}
     offered = running.operator.read(f"/nodes/{THIRD}")
-    assert "Release from quarantine: not while it is active" in offered
+    assert "Release from quarantine: unavailable while the node is active" in offered
     running.operator.do("quarantine", **some)
-    running.waits_for(f"/nodes/{SECOND}", "exit condition: somebody has checked the node")
-    running.waits_for(f"/nodes/{THIRD}", "Quarantine: not while it is quarantined")
+    running.waits_for(f"/nodes/{SECOND}", "exit condition: an operator has inspected the node")
+    running.waits_for(f"/nodes/{THIRD}", "Quarantine: unavailable while the node is quarantined")
     running.operator.do("release-from-quarantine", name=f"nodes/{THIRD}")
-    running.waits_for(f"/nodes/{THIRD}", "Release from quarantine: not while it is active")
+    running.waits_for(
+        f"/nodes/{THIRD}", "Release from quarantine: unavailable while the node is active"
+    )
     again = running.operator.ask("quarantine", **some)
     assert "1 node " in again
-    assert "Not possible for 1 other: quarantine does not lead on from quarantined" in again
+    assert "Not possible for 1 resource: quarantine does not lead on from quarantined" in again
     running.operator.do("release-from-quarantine", name=f"nodes/{SECOND}")
 
 
@@ -144,7 +146,9 @@ def test_maintenance_begins_for_the_hours_that_the_person_chooses(running: Runni
     running.operator.do("enter-maintenance", name=f"nodes/{THIRD}", duration="30m")
     running.waits_for(f"/nodes/{THIRD}", "(maintenance scheduled) a test, until")
     running.operator.do("leave-maintenance", name=f"nodes/{THIRD}")
-    running.waits_for(f"/nodes/{THIRD}", "End maintenance, Release from quarantine: not while")
+    running.waits_for(
+        f"/nodes/{THIRD}", "End maintenance, Release from quarantine: unavailable while"
+    )
 
 
 def test_who_may_not_act_reads_why(running: Running) -> None:
@@ -168,8 +172,8 @@ def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -
 
 def test_a_domain_is_handed_over(running: Running) -> None:
     page = f"/domains/{ZONE}/authority"
-    assert f"{ZONE}-control decides in {ZONE}" in running.operator.read(page)
+    assert f"{ZONE}-control is the master-of-record for {ZONE}" in running.operator.read(page)
     running.operator.do("transfer-authority", domain=ZONE, to=f"{TOP}-control")
-    running.waits_for(page, f"{TOP}-control decides in {ZONE}")
+    running.waits_for(page, f"{TOP}-control is the master-of-record for {ZONE}")
     running.operator.do("force-transfer", domain=ZONE, to=f"{ZONE}-control")
-    running.waits_for(page, f"{ZONE}-control, by a forced hand-over")
+    running.waits_for(page, f"{ZONE}-control (forced transfer)")

@@ -77,8 +77,8 @@ def test_zoom_and_place_outlast_an_update_and_folding(stage: Stage, browser: Bro
             assert page.evaluate(view) == pytest.approx([zoom, left + 60], rel=0.01)
         finally:
             stage.run(f"delete relationship {REGION}/drawn", REGION)
-        page.get_by_label(f"Fold {HARBOUR}").press("Enter")
-        expect(page.get_by_label(f"Unfold {HARBOUR}")).to_be_focused()
+        page.get_by_label(f"Collapse {HARBOUR}").press("Enter")
+        expect(page.get_by_label(f"Expand {HARBOUR}")).to_be_focused()
         expect(page.locator("#canvas")).not_to_contain_text(RELAY)
         assert page.evaluate(view)[0] == pytest.approx(zoom, rel=0.01)
 
@@ -98,8 +98,8 @@ def test_the_keyboard_leads_to_an_action_without_scripts(browser: Browser, stage
                 page.keyboard.press("Enter")
         wait_until(lambda: reason in acknowledged(), "the acknowledged item")
         page.goto(f"/domains/{HARBOUR}/attention?state=marked")
-        page.get_by_role("link", name="Open again").click()
-        page.get_by_role("button", name="Open again").click()
+        page.get_by_role("link", name="Reopen").click()
+        page.get_by_role("button", name="Reopen").click()
         wait_until(lambda: reason not in acknowledged(), "the item is open again")
 
 
@@ -136,7 +136,7 @@ def test_a_page_is_marked_as_old_when_the_console_has_ended(browser: Browser, st
         page = context.new_page()
         with showing(stage.ctl()) as address:
             page.goto(address)
-            note = page.get_by_text("The console itself does not answer")
+            note = page.get_by_text("Lost connection to the console server")
             expect(note).to_be_hidden()
         expect(note).to_be_visible()
 

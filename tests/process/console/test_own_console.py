@@ -82,17 +82,17 @@ def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
     ("page", "expected"),
     [
         ("/", "2 nodes"),
-        (f"/domains/{TOP}", f"Decided by{TOP}-control"),
+        (f"/domains/{TOP}", f"Master-of-record{TOP}-control"),
         (f"/domains/{TOP}", "Conflict strategy"),
         (f"/domains/{TOP}", "last write wins"),
         (f"/domains/{TOP}/nodes?filter=id+%3D+n1", "1 node in"),
         (f"/domains/{TOP}/nodes?by=mode", "Nodes by connectivity"),
         (f"/domains/{TOP}/attention", "Needs attention"),
-        (f"/domains/{TOP}/conflicts", "None are open"),
+        (f"/domains/{TOP}/conflicts", "No open conflicts"),
         (f"/domains/{TOP}/graph", "2 nodes"),
-        (f"/domains/{TOP}/software", "Who runs a package?"),
-        (f"/domains/{TOP}/software?purl=pkg:deb/debian/openssl", "For 2 this is not known"),
-        (ROLLOUT_PAGE, "What you can do"),
+        (f"/domains/{TOP}/software", "Find the nodes that run a package"),
+        (f"/domains/{TOP}/software?purl=pkg:deb/debian/openssl", "The status is unknown for 2"),
+        (ROLLOUT_PAGE, "Available actions"),
         ("/nodes/n1", "Desired and actual"),
         ("/nodes/n1/why?field=target_version", "base"),
         ("/find?q=n2", "n2"),
@@ -115,7 +115,7 @@ def test_sums_lead_to_the_nodes_that_were_counted(running: Running) -> None:
         page = browser.get(f"/domains/{TOP}/nodes?by=id&filter=id+!=+n2")
         assert "has no groups" in page.text
         page = browser.get(f"/domains/{TOP}/nodes?by=component_type&filter=id+!=+n2")
-        link = re.search(r'<a href="([^"]*)">not known</a>', page.text)
+        link = re.search(r'<a href="([^"]*)">unknown</a>', page.text)
         assert link is not None
         counted = browser.get(str(page.url.join(html.unescape(link[1]))))
     assert "1 node in" in re.sub(r"<[^>]+>", "", counted.text)
@@ -134,7 +134,7 @@ def test_all_pages_that_a_page_of_the_past_leads_to_are_of_the_same_time(running
             path = left.pop()
             page = browser.get(links[path])
             assert page.status_code == 200, page.url
-            assert f"This is the past, as known at {at.day} {at:%b %Y, %H:%M} UTC" in page.text, (
+            assert f"Viewing historical state as of {at.day} {at:%b %Y, %H:%M} UTC" in page.text, (
                 page.url
             )
             assert "/do/" not in page.text
@@ -143,7 +143,7 @@ def test_all_pages_that_a_page_of_the_past_leads_to_are_of_the_same_time(running
             for link in (page.url.join(html.unescape(each)) for each in found):
                 links.setdefault(link.path, str(link))
         assert "3 nodes" in re.sub(r"<[^>]+>", "", shown[f"/domains/{TOP}/nodes"])
-        assert "only as it is now" in shown[f"/domains/{TOP}/software"]
+        assert "can only show the current state" in shown[f"/domains/{TOP}/software"]
         assert "/nodes/gone" in shown
         assert "/nodes/gone?at=" in browser.get("/find", params={"q": "gone", "at": then}).text
         assert browser.get("/nodes/gone").status_code == 404
@@ -154,7 +154,7 @@ def test_what_is_not_known_of_the_past_is_said(running: Running) -> None:
         page = browser.get(f"/domains/{TOP}/attention?at=2001-01-01T00:00")
     assert page.status_code == 404
     assert "the log of this controller begins later" in page.text
-    assert f'<a class="now" href="/domains/{TOP}/attention">Back to now</a>' in page.text
+    assert f'<a class="now" href="/domains/{TOP}/attention">Back to live view</a>' in page.text
 
 
 def test_a_wrong_address_is_explained(running: Running) -> None:
@@ -163,7 +163,7 @@ def test_a_wrong_address_is_explained(running: Running) -> None:
         assert browser.get("/nodes/n1?at=yesterday").status_code == 400
         assert browser.get("/nodes/n1?at=2100-01-01T00:00").status_code == 400
         assert browser.get("/find?q=n1?at=yesterday").status_code == 200
-        assert "This is not possible now" in browser.get("/do/pause-rollout").text
+        assert "Cannot perform this action" in browser.get("/do/pause-rollout").text
         wait_for_update(browser, "/nodes/n1?at=yesterday", "Invalid isoformat")
 
 
@@ -179,7 +179,7 @@ def test_an_action_is_done_only_after_its_confirmation(running: Running) -> None
     form = {"name": f"domains/{TOP}/policies/gateway", "back": ROLLOUT_PAGE}
     with running.browser() as browser:
         asked = browser.get("/do/pause-rollout", params=form)
-        assert "No further node is updated" in asked.text
+        assert "Stops starting new node updates" in asked.text
         form = fields_in(asked)
         browser.post("/do/pause-rollout", data={**form, "token": "wrong"})
         assert running.state() == "RUNNING"
@@ -190,7 +190,7 @@ def test_an_action_is_done_only_after_its_confirmation(running: Running) -> None
     wait_until(partial(_is_paused, running), "the pause")
     refused = {**form, "name": "domains/nowhere/policies/gateway"}
     with running.browser() as browser:
-        assert "This is not possible now" in browser.get("/do/pause-rollout", params=refused).text
+        assert "Cannot perform this action" in browser.get("/do/pause-rollout", params=refused).text
 
 
 def _is_paused(running: Running) -> bool:
@@ -205,9 +205,9 @@ def test_a_page_says_when_the_controller_is_gone_and_keeps_what_was_known(tmp_pa
         with showing(ctl) as address:
             opened = Running(federation, ctl, address).browser()
             with opened as browser:
-                wait_for_update(browser, "/", "How to begin")
+                wait_for_update(browser, "/", "Get started")
                 federation.processes[f"{TOP}/r1"].stop()
-                assert "How to begin" in wait_for_update(browser, "/", "controller does not answer")
+                assert "Get started" in wait_for_update(browser, "/", "controller is unavailable")
 
 
 def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) -> None:
@@ -226,11 +226,11 @@ def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) ->
 @pytest.mark.parametrize(
     ("form", "reason"),
     [
-        (f"add-node?domain={TOP}&node=My+Pump", "Name of the node 'My Pump' is no id"),
-        ("approve-enrollment", "Nothing is chosen"),
+        (f"add-node?domain={TOP}&node=My+Pump", "Node name 'My Pump' is no id"),
+        ("approve-enrollment", "Nothing is selected"),
         (
             f"create-job?domain={TOP}&id=r&action=restart&filter=n1",
-            "Nodes This is invalid: filter, position 1: 'n1' is not a field",
+            "Node filter This is invalid: filter, position 1: 'n1' is not a field",
         ),
     ],
 )

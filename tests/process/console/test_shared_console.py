@@ -144,7 +144,7 @@ def test_an_answer_for_another_browser_is_refused(shared: Shared) -> None:
         answer = mine.get(provider_page(mine, "mallory"), follow_redirects=False)
         for _ in range(2):
             refused = other.get(answer.headers["location"])
-            assert "it was not begun in this browser" in refused.text
+            assert "was started in another browser" in refused.text
             provider_page(other, "alice")
         assert other.get("/").status_code == 403
 
@@ -154,13 +154,13 @@ def test_a_token_of_another_sign_in_is_refused(
 ) -> None:
     monkeypatch.setattr(shared.provider, "nonce", "another")
     with shared.browser() as browser:
-        assert "that of another sign-in" in sign_in(browser, "alice").text
+        assert "nonce does not match this sign-in" in sign_in(browser, "alice").text
         assert browser.get("/").status_code == 403
 
 
 def test_who_is_refused_by_the_provider_is_told_so(shared: Shared) -> None:
     with shared.browser() as browser:
-        assert "the provider refuses: access_denied" in sign_in(browser, "nobody").text
+        assert "provider rejected the request: access_denied" in sign_in(browser, "nobody").text
 
 
 def test_people_see_and_do_what_their_own_roles_allow(shared: Shared) -> None:
@@ -173,10 +173,10 @@ def test_people_see_and_do_what_their_own_roles_allow(shared: Shared) -> None:
         for browser, status in ((alice, 200), (mallory, 403), (bob, 200), (mallory, 403)):
             page = browser.get("/nodes/n1")
             assert (page.status_code, "Desired and actual" in page.text) == (status, status == 200)
-        wait_for_update(mallory, "/nodes/n1", "You may not see this")
+        wait_for_update(mallory, "/nodes/n1", "Permission denied")
         assert mallory.get("/find?q=n1").status_code == 403
-        assert "This is not possible now" in bob.get(PAUSE, params=ROLLOUT).text
-        assert "This is not possible now" not in alice.get(PAUSE, params=ROLLOUT).text
+        assert "Cannot perform this action" in bob.get(PAUSE, params=ROLLOUT).text
+        assert "Cannot perform this action" not in alice.get(PAUSE, params=ROLLOUT).text
 
 
 def test_a_form_of_another_site_does_nothing(shared: Shared) -> None:
@@ -190,7 +190,7 @@ def test_a_form_of_another_site_does_nothing(shared: Shared) -> None:
         form = fields_in(alice.get(PAUSE, params=ROLLOUT))
         for wrong in ("", form_token(bob.get("/"))):
             asked = alice.post(PAUSE, data={**form, "token": wrong})
-            assert "No further node is updated" in asked.text
+            assert "Stops starting new node updates" in asked.text
             alice.post("/sign-out", data={"token": wrong})
             assert alice.get("/").status_code == 200
         assert written() == []
@@ -234,7 +234,7 @@ def test_people_with_a_certificate_come_from_the_command_line(shared: Shared) ->
         assert other.post("/enter").status_code == 403, "as if another site had sent a form"
         assert "Sign out operator" in browser.post("/enter").text
         assert "Desired and actual" in browser.get("/nodes/n1").text
-        assert "was used already" in other.get(printed).text
+        assert "was already used" in other.get(printed).text
 
 
 def test_nobody_comes_with_a_token_that_the_controller_refuses(shared: Shared) -> None:

@@ -211,9 +211,9 @@ class Figures:
         return len(self._rows("ListAuditEntries", domain, **fields))
 
     def domains(self, domain: str, below: str = "") -> int:
-        return self.domains_below(domain) + 1 if below else len(self._rows("ListDomains", domain))
+        return self.child_domains(domain) + 1 if below else len(self._rows("ListDomains", domain))
 
-    def domains_below(self, domain: str) -> int:
+    def child_domains(self, domain: str) -> int:
         return sum(each.path[-2:-1] == [domain] for each in self._rows("ListDomains", domain))
 
     def sites(self, domain: str) -> int:

@@ -208,8 +208,8 @@ def test_looking_back_begins_at_the_present(browser: Browser, stage: Stage) -> N
         2 * DEADLINE_S,
     )
     with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
-        field = page.get_by_label("Look back to")
+        field = page.get_by_label("View state as of")
         field.focus()
         expect(field).not_to_have_value("")
         page.get_by_role("button", name="Show").click()
-        expect(page.get_by_role("status")).to_contain_text("This is the past")
+        expect(page.get_by_role("status")).to_contain_text("Viewing historical state")

@@ -97,13 +97,15 @@ def test_a_zone_sees_its_share_and_who_decides(stage: Stage, user: str, zone: st
     assert f"{zone}-n" in share
     assert f"{REGION}-n1" not in share
     assert f"Only an administrator of {REGION} can pause" in share
-    assert f"of {REGION} can hand {zone} over" in person.read(f"/domains/{zone}/authority")
+    assert f"of {REGION} can transfer authority over {zone}" in person.read(
+        f"/domains/{zone}/authority"
+    )
 
 
 def test_a_rollout_with_too_many_failures_offers_only_what_helps(stage: Stage) -> None:
     person = stage.person(HARBOUR_ADMIN)
     page = person.read(f"/{PAUSED}")
-    assert re.search("Why it paused .*1 node", page)
+    assert re.search("Pause reason .*1 node", page)
     buttons = ("Retry rollout", "Resume rollout", "Pause rollout", "Undo rollout")
     assert [each in page for each in buttons] == [True, True, False, False]
     assert "it is paused" in person.ask("pause-rollout", name=PAUSED, job="yes")
@@ -114,7 +116,7 @@ def test_the_form_of_a_policy_shows_values_and_what_overrules_them(stage: Stage)
         "create-policy", domain=HARBOUR, id="unwritten", config="heater=eco\nlimit=1"
     )
     assert re.search(r'heater "[^"]+" "eco" buoy-1', shown)
-    assert f"limit The node's own value wins {NODE}" in shown
+    assert f"limit The node's own value takes precedence {NODE}" in shown
 
 
 # Writes.
@@ -154,7 +156,7 @@ def test_what_was_typed_after_the_preview_is_previewed_first(
     stage: Stage, hana: httpx.Client
 ) -> None:
     preview = send(hana, hana.get(CREATE), TRIAL)
-    assert "Nothing was done yet" in send(hana, preview, {"version": "app=9"}).text
+    assert "No changes were made" in send(hana, preview, {"version": "app=9"}).text
     assert spec(stage) is None
 
 
@@ -180,7 +182,7 @@ def test_an_edit_writes_only_what_was_changed(
     others = f"--secret app:key={tmp_path}/secret --priority 4 --min-battery 9 --enforced --node-tag nobody"
     stage.run(f"create policy {HARBOUR}/trial {values} {others}", HARBOUR)
     expected, form = spec(stage), hana.get(EDIT)
-    assert "Nothing changed" in send(hana, form).text
+    assert "No changes to save" in send(hana, form).text
     config = fields_in(form)["config"]
     assert config.splitlines() == [
         "app:a.b=1",
@@ -203,11 +205,10 @@ def test_the_change_of_a_colleague_is_noticed_and_kept(stage: Stage, hana: httpx
     preview = send(hana, hana.get(EDIT), {"config": "a=2\nb=1"})
     deletion = hana.get(f"/do/delete-policy?name={NAME}")
     stage.run(f"set policy {HARBOUR}/trial --config app:b=3 --priority 7", HARBOUR)
-    assert "has changed since you saw it" in send(hana, deletion).text
+    assert "has changed since you loaded this page" in send(hana, deletion).text
     again = send(hana, preview)
     assert (
-        "user:ada has changed this policy while you were editing: Configuration, Priority"
-        in again.text
+        "user:ada changed this policy while you were editing: Configuration, Priority" in again.text
     )
     assert spec(stage)["components"]["app"]["configuration"] == {"a": 1, "b": 3}
     send(hana, again)
@@ -283,13 +284,13 @@ async def test_a_new_resource_gets_its_list_and_its_form(
 def test_the_hand_over_of_a_cut_off_zone_waits_and_can_be_cancelled(stage: Stage) -> None:
     person, form = stage.person(REGION_ADMIN), {"domain": MINE, "to": f"{REGION}-control"}
     asked = person.ask("transfer-authority", **form)
-    assert f"Decides afterwards {REGION}-control" in asked
-    assert "will wait until it is back" in asked
+    assert f"New master-of-record {REGION}-control" in asked
+    assert "will remain pending until it reconnects" in asked
     try:
-        assert f"waits until {MINE}-control has released" in person.do("transfer-authority", **form)
+        assert f"pending until {MINE}-control releases" in person.do("transfer-authority", **form)
     finally:
         cancelled = person.do("cancel-transfer", domain=MINE, to=f"{MINE}-control")
-    assert f"cancelled: {MINE}-control decides" in cancelled
+    assert f"cancelled: {MINE}-control remains the master-of-record" in cancelled
 
 
 # A real machine joins by the line that the console shows, and its log is followed.
@@ -359,7 +360,7 @@ def test_only_the_machines_that_were_shown_are_approved(stage: Stage) -> None:
     (stage.federation.directory / "till-3").rename(stage.federation.directory / "rejected")
     stage.request_enrollment(HARBOUR, "till-3")
     page = http.post("/do/approve-enrollment", data=fields_in(page))
-    assert "Nothing was done" in text_of(page)
+    assert "No changes were made" in text_of(page)
     http.post("/do/approve-enrollment", data=fields_in(page))
     assert [bool(enrollment(stage, each).decide_principal) for each in nodes] == [True, True, False]
     person.do("reject-enrollment", name=seen[2].name)
@@ -368,7 +369,7 @@ def test_only_the_machines_that_were_shown_are_approved(stage: Stage) -> None:
 def test_a_log_is_followed_without_a_script_while_the_role_lasts(stage: Stage, log: Path) -> None:
     person, page = stage.person(HARBOUR_ADMIN), f"/nodes/{KIOSK}/logs?log=shop"
     binding, ended = f"role-binding {HARBOUR}/shop", tunnels_ended(stage)
-    assert "You need the role" in person.read(page)
+    assert "You need the log reader role" in person.read(page)
     stage.run(f"create {binding} --role log-reader --member user:{HARBOUR_ADMIN}", HARBOUR)
     wait_until(lambda: "<b>opened</b>\\x1b[2J" in person.read(page), "the first line, as text")
     with log.open("a") as file:
@@ -418,9 +419,9 @@ async def test_logs_are_bounded_and_open_again_only_on_request(
         monkeypatch.setattr(logs, name, limit)
     shown = await followed(reader)
     assert "missing" in (await followed(reader, log="missing")).end_reason
-    assert "at most 8 B" in shown.end_reason
+    assert "read limit of 8 B" in shown.end_reason
     assert len(await shown.text()) == 4
-    with pytest.raises(BadInput, match="already follow 2"):
+    with pytest.raises(BadInput, match=r"too many open logs \(limit 2\)"):
         await followed(reader, log="third")
     assert shown is await followed(reader)
     again = await followed(reader, after=shown.id)

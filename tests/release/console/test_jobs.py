@@ -105,7 +105,7 @@ def job(page: Page, zone: Zone) -> Job:
 def test_a_node_is_added(job: Job, zone: Zone) -> None:
     node, federation = f"new-{zone.link}", zone.stage.federation
     job.click("Add a node")
-    job.field("Name of the node").fill(node)
+    job.field("Node name").fill(node)
     job.click("Preview")
     job.sees(f"souverixctl create token {HARBOUR}")
     job.click("Add a node")
@@ -178,7 +178,7 @@ def test_a_rollout_is_planned_and_started(job: Job, zone: Zone) -> None:
     job.click("Create policy")
     job.field("Name").fill(name)
     job.field("Versions").fill("app=souverix-rempart-1.6.0")
-    job.field("Only nodes with these tags").fill(name)
+    job.field("Node tags").fill(name)
     job.field("Waves").fill("10%")
     job.click("Preview")
     job.sees("1 node to update", f"souverixctl create policy {HARBOUR}/{name}")
@@ -194,9 +194,9 @@ def test_a_paused_rollout_says_why_and_is_ended_there(job: Job, zone: Zone) -> N
     zone.wait_for_job(name, "PAUSED")
     job.open("Rollouts")
     job.click(name)
-    job.sees("Why it paused", f"{GATEWAY}: ", "carried out the command: ")
+    job.sees("Pause reason", f"{GATEWAY}: ", "carried out the command: ")
     job.click("Abort rollout")
-    job.field("Reason, for the audit log").fill("the script is missing")
+    job.field("Reason (for the audit log)").fill("the script is missing")
     job.click("Abort rollout")
     zone.wait_for_job(name, "ABORTED")
 
@@ -209,7 +209,7 @@ def test_who_runs_a_package_is_found_and_exported(job: Job, zone: Zone) -> None:
     )
     job.open("Software")
     job.field("Package").fill("openssl")
-    job.click("Find")
+    job.click("Search")
     nodes = {each["node"] for each in zone.run(question)["nodes"]}
     assert NODE in nodes
     assert set(job.main.get_by_role("rowheader").all_inner_texts()) == nodes
@@ -255,27 +255,29 @@ def test_a_colleague_gets_access(job: Job, zone: Zone) -> None:
     tls = str(federation.certificates.leaf(TOP, Kind.USER, name))
     colleague = Ctl(federation.server(HARBOUR), SOUVERIX_TLS=tls)
     job.open("Access")
-    job.click("Give access")
-    job.field("Who").fill(f"user:{name}")
+    job.click("Grant access")
+    job.field("Members").fill(f"user:{name}")
     job.field("Role").select_option(label="Viewer")
     job.click("Preview")
     colleague("get", "node", NODE, code=5)
-    job.click("Give access")
+    job.click("Grant access")
     colleague("get", "node", NODE)
     colleague("command", "ping", NODE, code=5)
 
 
 def test_the_report_of_an_outage_is_read(job: Job, zone: Zone) -> None:
     zone.run(f"create policy {HARBOUR}/fog-{zone.link} --node-tag horn --config app:horn=on")
-    job.open("While you were apart")
+    job.open("Outages")
     job.sees(CONTESTED[0] if zone.link == "linked" else "fog-apart")
     expect(job.main).not_to_contain_text("fog-linked")
 
 
 def test_a_zone_reads_why_it_cannot_hand_itself_over(job: Job) -> None:
-    job.open("Who decides")
-    job.sees(f"{HARBOUR}-control decides in {HARBOUR}", f"administrator of {REGION}")
-    expect(job.main.get_by_role("link", name="Hand over")).to_have_count(0)
+    job.open("Authority")
+    job.sees(
+        f"{HARBOUR}-control is the master-of-record for {HARBOUR}", f"administrator of {REGION}"
+    )
+    expect(job.main.get_by_role("link", name="Transfer to")).to_have_count(0)
 
 
 def test_the_region_hands_a_domain_over(browser: Browser, zone: Zone) -> None:
@@ -285,12 +287,16 @@ def test_the_region_hands_a_domain_over(browser: Browser, zone: Zone) -> None:
     def hand_over(receiver: str) -> None:
         with opened(browser, zone.stage.console(REGION_ADMIN)) as page:
             job = Job(page)
-            job.open("Who decides")
-            job.click(HARBOUR, f"Hand over to {receiver}")
+            job.open("Authority")
+            job.click(HARBOUR, f"Transfer to {receiver}")
             job.sees(receiver)
-            job.field("Reason, for the audit log").fill("works at the site")
-            job.click("Hand over")
-            job.sees(f"{receiver} decides" if zone.link == "linked" else "A hand-over waits")
+            job.field("Reason (for the audit log)").fill("works at the site")
+            job.click("Transfer authority")
+            job.sees(
+                f"{receiver} is the master-of-record"
+                if zone.link == "linked"
+                else "Transfer pending"
+            )
 
     region, site = f"{REGION}-control", f"{HARBOUR}-control"
     if zone.link == "apart":
@@ -328,7 +334,9 @@ def test_what_a_site_may_not_do_alone_is_refused_with_its_reason(
 ) -> None:
     with opened(browser, bound_site.console(MINE_ADMIN)) as page:
         job = Job(page)
-        job.sees(f"{MINE} is cut off from {REGION}", f"may not {limit}", "may not set versions")
+        job.sees(
+            f"{MINE} is disconnected from {REGION}", f"may not {limit}", "may not set versions"
+        )
         job.open(entry)
         job.click(button)
         job.field("Name").fill("forbidden")

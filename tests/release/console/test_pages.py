@@ -48,7 +48,7 @@ HERE = f"/domains/{HARBOUR}"
 def test_a_site_that_is_cut_off_opens_on_its_own_domain(stage: Stage, user: str) -> None:
     page = stage.person(user, MINE).read("/")
     assert f"{stage.count(at=MINE)} nodes in {MINE}" in page
-    assert f"{MINE} is cut off from {REGION}" in page
+    assert f"{MINE} is disconnected from {REGION}" in page
     assert "may change policies" in page
     assert "Unreachable for" not in page
 
@@ -64,7 +64,7 @@ def test_nodes_behind_a_cut_are_healthy_only_where_they_are_heard(stage: Stage) 
 
 def test_a_linked_zone_is_not_called_in_sync_because_its_backlog_is_unknown(stage: Stage) -> None:
     page = stage.person(HARBOUR_ADMIN, REGION).read("/")
-    assert "What waits there for this controller is not measured here" in page
+    assert "has yet to send to this controller are not included" in page
     assert "in sync" not in page
 
 
@@ -77,7 +77,7 @@ def test_a_zones_administrator_sees_what_fails_with_its_relay_and_no_neighbour(
 ) -> None:
     text = stage.person(HARBOUR_ADMIN, at).read(f"/domains/{HARBOUR}/graph?chosen=nodes/{RELAY}")
     assert re.search(rf"Control would be lost for 1 node \w+ behind {RELAY}", text)
-    assert "Traffic that leaves your domain is left out" in text
+    assert "Traffic that leaves your domain is hidden" in text
     assert MINE not in text
 
 
@@ -85,11 +85,11 @@ def test_nodes_behind_a_cut_are_unknown_above_and_current_at_their_site(stage: S
     above, site = (
         stage.person(MINE_ADMIN, at).read(f"/domains/{MINE}/graph") for at in (TOP, MINE)
     )
-    assert "no link for" in above
-    assert "no link for" in site
+    assert "disconnected for" in above
+    assert "disconnected for" in site
     assert "unknown for" in above
     assert "unknown for" not in site
-    assert f"only a part of {TOP}" in stage.person(at=MINE).read(f"/domains/{TOP}/graph")
+    assert f"only part of {TOP}" in stage.person(at=MINE).read(f"/domains/{TOP}/graph")
 
 
 def test_the_command_line_shows_the_same_groups(stage: Stage) -> None:
@@ -125,7 +125,7 @@ def test_a_card_speaks_only_of_rollouts_that_select_its_node(stage: Stage) -> No
 
 def test_the_history_of_a_node_goes_back_to_its_registration(stage: Stage) -> None:
     shown = stage.person(HARBOUR_ADMIN).read(f"/nodes/{SICK}/history")
-    assert shown.index("quarantined: its disk") < shown.index("it was registered")
+    assert shown.index("quarantined: its disk") < shown.index("node registered")
 
 
 def test_the_card_has_labels_tags_relay_contact_and_hardware(stage: Stage) -> None:
@@ -158,7 +158,7 @@ def test_search_ignores_case(stage: Stage, text: str, link: str) -> None:
 @pytest.mark.parametrize("text", ["mine", '" OR id:* OR id="', "\\"])
 def test_search_finds_nothing_in_other_zones_and_takes_no_filter(stage: Stage, text: str) -> None:
     page = stage.http(HARBOUR_ADMIN, TOP).get("/find", params={"q": text})
-    assert "Nothing was found" in text_of(page)
+    assert "No results found" in text_of(page)
 
 
 @pytest.mark.parametrize("page", ["nodes?filter=a b", "software?purl=a b"])
@@ -201,10 +201,10 @@ def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stag
         assert is_of_nodes or name in NEXT_STEPS, f"{name} has no button"
         names.add(name)
         item.resource = f"nodes/{SICK}" if is_of_nodes else resources.get(name, HERE[1:])
-        addresses.add(next_step_link(item, HERE).address)
+        addresses.add(next_step_link(item, HERE).url)
         item.examples.extend([item.resource] * 2)
         item.resource, item.next_step = HERE[1:], kind.group_step.format(domain=HARBOUR)
-        addresses.add(next_step_link(item, HERE).address)
+        addresses.add(next_step_link(item, HERE).url)
     assert names >= NEXT_STEPS.keys()
     browser = stage.http(HARBOUR_ADMIN)
     for address in addresses:
@@ -218,7 +218,7 @@ def test_the_pages_of_the_audit_log_and_its_export_have_every_entry(stage: Stage
     browser = stage.http(ADMIN)
     request = audit_pb2.ListAuditEntriesRequest(outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED)
     entries = stage.client().fetch_all(request).entries
-    pages = [browser.get(f"/domains/{TOP}/audit?outcome=done")]
+    pages = [browser.get(f"/domains/{TOP}/audit?outcome=allowed")]
     while following := links(pages[-1], "Next page"):
         pages.append(browser.get(following[0]))
     rows = rows_of(browser.get(links(pages[-1], "Export as CSV")[0]))
@@ -226,7 +226,7 @@ def test_the_pages_of_the_audit_log_and_its_export_have_every_entry(stage: Stage
     assert (
         PAGE_SIZE < len(entries) <= sum(page.text.count("<tr>") - 1 for page in pages) <= len(rows)
     )
-    assert {row["Outcome"] for row in rows} == {"done"}
+    assert {row["Outcome"] for row in rows} == {"allowed"}
     times = [row["Time"] for row in rows]
     assert times == sorted(times, reverse=True)
 
@@ -245,14 +245,17 @@ def test_an_action_is_found_by_the_words_that_show_it(stage: Stage) -> None:
 def test_a_wrong_filter_of_the_audit_log_stays_in_its_field(stage: Stage) -> None:
     page = stage.http(HARBOUR_ADMIN).get(f"{HERE}/audit?resource=nobody")
     assert re.search(r'value="nobody"[^>]*aria-invalid', page.text)
-    assert "Nothing here has this name" in page.text
+    assert "Resource not found" in page.text
 
 
 def test_the_confirmation_of_a_conflict_shows_what_stays_and_what_goes(stage: Stage) -> None:
     browser = stage.http(HARBOUR_ADMIN)
     page = browser.get(f"{HERE}/conflicts")
     assert f"{HARBOUR}-control won because it was written later" in page.text
-    for button, fates in (("Keep", "is kept is dropped"), ("Restore", "is dropped is restored")):
+    for button, fates in (
+        ("Keep", "will be kept will be discarded"),
+        ("Restore", "will be discarded will be restored"),
+    ):
         asked = browser.get(links(page, f"{button} this value")[-1])
         assert set(re.findall("<mark>(.*?)<", asked.text)) == {"11", "36", "17"}
         assert fates in text_of(asked)
@@ -324,7 +327,7 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: Stage) -> Non
     try:
         # A list does not wait long for new nodes.
         wait_until(lambda: stage.count('search:"éVO"', HARBOUR) == len(ids), "the new nodes")
-        assert "exactly this name: spare" in text_of(http.get("/find?q=Spare"))
+        assert "this exact name: spare" in text_of(http.get("/find?q=Spare"))
         first = http.get(NODES, params={"filter": 'search:"éVO"', "order": "id desc"}).text
         second, export = (
             http.get(NODES + html.unescape(re.findall(f'href="([^"]*)">{link}', first)[0])).text
@@ -355,7 +358,7 @@ def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> 
         assert f'{page}/{FLAW}"' in http.get(address).text
     assert "no feed for Debian" in text_of(http.get(page))
     assert NODE in nodes_on(http.get(f"/domains/{HARBOUR}/software?purl={FLAW.lower()}").text)
-    assert "nothing is known about it" in text_of(http.get(f"{page}/CVE-2099-9"))
+    assert "not found in the controller's advisory feeds" in text_of(http.get(f"{page}/CVE-2099-9"))
 
     why = f"--vulnerability {FLAW} --duration 1d --reason 'no port is open'"
     stage.run(f"create exemption {HARBOUR}/closed {why}", HARBOUR)
@@ -372,6 +375,6 @@ def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> 
 def test_a_node_without_a_tpm_has_a_trust_chain_that_hardware_does_not_prove(stage: Stage) -> None:
     http = stage.http(HARBOUR_ADMIN)
     text = text_of(http.get(f"/nodes/{NODE}")).lower()
-    assert "software says" in text
-    assert "not proved" in text
-    assert "hardware proves" not in text
+    assert "self-reported" in text
+    assert "unverified" in text
+    assert "hardware-verified" not in text

@@ -56,7 +56,7 @@ async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.M
     monkeypatch.setattr(AsyncClient, "call", call)
     monkeypatch.setattr(live, "TICK_S", 0)
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
-    shown = ["None are open" in await update(console) for _ in range(4)]
+    shown = ["No open conflicts" in await update(console) for _ in range(4)]
     assert shown == [True, True, False, False]
 
 
@@ -74,7 +74,7 @@ async def test_an_open_page_is_told_to_stop_asking_after_a_refusal(
 
 async def test_a_time_before_the_calendar_is_not_understood() -> None:
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
-    assert "Not understood" in await update(console, f"{CONFLICTS}?at=0001-01-01T00:00%252B10:00")
+    assert "Invalid request" in await update(console, f"{CONFLICTS}?at=0001-01-01T00:00%252B10:00")
 
 
 async def test_an_open_page_is_alive_while_the_controller_is_silent(
@@ -122,7 +122,7 @@ async def test_a_slow_page_is_made_once_for_all_windows_and_arrives_later(
     (only,) = made
     only.set_result("content")
     assert await pages.content("/") == "content"
-    pages.forget("/")
+    pages.evict("/")
     assert await pages.content("/") == ""
 
 

@@ -38,11 +38,11 @@ def test_only_fields_that_differ_come_first_each_with_its_source() -> None:
             {"configDrift": drift},
         )
     )
-    [row] = found.different
+    [row] = found.drifted
     assert (field_label(row.field), row.desired, row.actual) == ("sip:log.level", "info", "debug")
     assert row.source == POLICY
-    same = [(field_label(row.field), row.desired, row.actual) for row in found.same]
-    assert same == [
+    matching = [(field_label(row.field), row.desired, row.actual) for row in found.matching]
+    assert matching == [
         ("sip:log.files", "3", "3"),
         ("sip:ports", "[80, 443]", "[80, 443]"),
     ]
@@ -54,10 +54,10 @@ def test_an_object_that_is_not_wanted_is_told_once() -> None:
         "details": [{"component": "sip", "field": "log", "actual": {"level": "debug", "files": 3}}],
     }
     found = compare(node({}, {"log": {"level": "debug", "files": 3}}, {"configDrift": drift}))
-    assert [(field_label(row.field), row.desired) for row in found.different] == [
+    assert [(field_label(row.field), row.desired) for row in found.drifted] == [
         ("sip:log", "absent")
     ]
-    assert not found.same
+    assert not found.matching
 
 
 def test_an_accepted_difference_is_told_with_its_waiver() -> None:
@@ -71,21 +71,21 @@ def test_an_accepted_difference_is_told_with_its_waiver() -> None:
         "configuration": {"component": "sip", "field": "port", "desired": 80, "actual": 81},
     }
     found = compare(node({"port": 80}, {"port": 81}, {"waived": [waived]}))
-    assert not found.different
+    assert not found.drifted
     [accepted] = found.waived
     assert (accepted.row.desired, accepted.row.actual) == ("80", "81")
     assert accepted.waiver.principal == "user:alice"
-    assert not found.same
+    assert not found.matching
 
 
 def test_a_version_that_the_node_has_not_reported_is_not_hidden() -> None:
     unreported = node({}, {}, {"unknownFields": ["components.sip.target_version"]})
     unreported.effective_desired_state.desired_state.components["sip"].target_version = "2.0"
     found = compare(unreported)
-    assert [(field_label(row.field), row.desired, row.actual) for row in found.different] == [
+    assert [(field_label(row.field), row.desired, row.actual) for row in found.drifted] == [
         ("sip version", "2.0", "")
     ]
-    assert not found.same
+    assert not found.matching
 
 
 def test_fields_that_the_controller_does_not_name_are_counted() -> None:
@@ -96,5 +96,5 @@ def test_fields_that_the_controller_does_not_name_are_counted() -> None:
     found = compare(
         node({"a": 1, "b": 1, "c": 1}, {"a": 2, "b": 2, "c": 2}, {"configDrift": drift})
     )
-    assert found.more_count == 2
-    assert not found.same
+    assert found.omitted_count == 2
+    assert not found.matching

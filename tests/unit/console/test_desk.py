@@ -38,8 +38,8 @@ class Controller(AsyncClient):
 
 
 async def opened(action: str, **form: str) -> Any:
-    answer: Any = await FormHandler(Controller()).answer(
-        action, {"back": "/", **form}, is_sent=False
+    answer: Any = await FormHandler(Controller()).handle(
+        action, {"back": "/", **form}, is_submitted=False
     )
     return answer.view.values
 
@@ -55,7 +55,7 @@ async def opened(action: str, **form: str) -> Any:
     ],
 )
 async def test_a_link_cannot_hide_a_target(action: str, form: dict[str, str]) -> None:
-    with pytest.raises(BadInput, match="what to change"):
+    with pytest.raises(BadInput, match="which resources to change"):
         await opened(action, **form)
 
 
@@ -66,7 +66,9 @@ async def test_a_node_is_named_under_any_prefix() -> None:
 async def test_a_link_cannot_put_a_value_out_of_sight() -> None:
     page = await opened("create-policy", domain="d", priority="no", config="\n" * 20 + "a=1")
     assert page["form"]["config"] == "a=1"
-    assert "priority" not in [each.field.name for each in page["sheet"]["inputs"] if each.is_folded]
+    assert "priority" not in [
+        each.field.name for each in page["sheet"]["inputs"] if each.is_collapsed
+    ]
 
 
 async def test_a_number_that_is_too_large_stays_in_its_form() -> None:
@@ -92,9 +94,9 @@ async def test_a_label_of_two_lines_does_not_become_two_labels() -> None:
 
 
 async def test_the_same_form_with_other_values_is_no_repetition() -> None:
-    desk = FormHandler(controller := Controller())
+    form_handler = FormHandler(controller := Controller())
     for node in ("a", "a", "b"):
         form = {"domain": "d", "node": node, "form_id": "1", "back": "/"}
         form["previewed"] = (await opened("add-node", **form))["sheet"]["previewed"]
-        await desk.answer("add-node", form, is_sent=True)
+        await form_handler.handle("add-node", form, is_submitted=True)
     assert controller.written_count == 2

@@ -19,4 +19,4 @@ def test_only_numbers_above_the_usual_ones_are_marked() -> None:
     assert describe_anomalies(domain) == []  # Too little was measured.
     domain.usual_node_counts.drifting_node_count = 12
     domain.usual_node_counts.absent_node_count = 40
-    assert describe_anomalies(domain) == ["1,200 nodes are absent, usually at most 40"]
+    assert describe_anomalies(domain) == ["1,200 nodes are offline (usually at most 40)"]

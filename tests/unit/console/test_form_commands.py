@@ -59,7 +59,9 @@ async def test_no_field_of_any_form_opens_a_file(
             values = [f"{marker}", f"a={marker}"]
             for value in values + [f"@{marker}", f"--file={marker}"] * (name in line.fields):
                 with suppress(ClientError):
-                    if (runs := line.runs({**valid, name: [value]})) != line.runs(valid):
+                    if (runs := line.build_runs({**valid, name: [value]})) != line.build_runs(
+                        valid
+                    ):
                         await running.run_command(client, line, runs, {})
             assert str(marker) not in opened, (action.command, name)
     # The same watch does see a file that a command reads.
@@ -87,7 +89,7 @@ def test_a_form_cannot_run_a_command_that_needs_the_host_or_has_no_dry_run(comma
 @pytest.mark.parametrize("name", ["--server=x", "nodes/--server=x", "nodes/ -h"])
 def test_a_name_cannot_become_an_option(name: str) -> None:
     with pytest.raises(BadInput, match="dash"):
-        CommandLine(FORMS["ping"]).runs({"name": [name]})
+        CommandLine(FORMS["ping"]).build_runs({"name": [name]})
 
 
 async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPatch) -> None:

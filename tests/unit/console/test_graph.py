@@ -84,4 +84,4 @@ def test_a_controller_that_was_never_heard_is_not_syncing() -> None:
     domains, graph = replies(1, 2)
     domains[-1].as_of_time.seconds = 1
     syncs = FleetGraph(domains, graph).syncs
-    assert (syncs["zone-0"].words, syncs["zone-1"].words) == ("never heard", "syncing")
+    assert (syncs["zone-0"].label, syncs["zone-1"].label) == ("never synced", "syncing")

@@ -47,10 +47,10 @@ def test_a_minute_that_has_just_begun_is_not_shown_as_missing() -> None:
 def test_a_chart_shows_values_in_scale_and_gaps_as_gaps() -> None:
     parts = [(_at(0), _at(5), 0), (_at(5), _at(10), 30), (_at(10), _at(20), None)]
     chart = draw_time_series(parts, (60, 300), format_whole_duration, 45)
-    assert "at most 30s" in chart
+    assert "peak 30s" in chart
     assert '<rect class="done" x="250.0" y="50.0" width="250.0" height="50.0">' in chart
     assert '<rect class="left" x="500.0" y="0.0" width="500.0" height="100.0">' in chart
-    assert "not known" in chart
+    assert "no data" in chart
     assert '<line class="usual" x1="0" x2="1000" y1="25.0" y2="25.0"/>' in chart
 
 

@@ -25,9 +25,9 @@ def test_the_pages_have_each_row_once_and_keep_the_order() -> None:
     rows = range(2 * PAGE_SIZE + 1)
     pages = [paginate(rows, {"order": "age"}, {})]
     while (last := pages[-1]).next_page:
-        pages.append(paginate(rows, dict(parse_qsl(last.address(last.next_page)[1:])), {}))
+        pages.append(paginate(rows, dict(parse_qsl(last.url(last.next_page)[1:])), {}))
     assert [row for page in pages for row in page.rows] == list(rows)
-    assert {(page.total, page.address()) for page in pages} == {(len(rows), "?order=age")}
+    assert {(page.total, page.url()) for page in pages} == {(len(rows), "?order=age")}
 
 
 def test_a_list_that_has_become_shorter_shows_its_last_page() -> None:
@@ -36,7 +36,7 @@ def test_a_list_that_has_become_shorter_shows_its_last_page() -> None:
 
 @pytest.mark.parametrize("page", ["-1", "x", ".token"])
 def test_a_page_that_no_link_names_is_refused(page: str) -> None:
-    with pytest.raises(BadInput, match="no such page"):
+    with pytest.raises(BadInput, match="invalid page parameter"):
         paginate([], {"page": page}, {})
 
 

@@ -25,8 +25,8 @@ def open_sessions() -> SessionStore:
 
 
 async def test_a_console_belongs_to_one_person(open_sessions: SessionStore) -> None:
-    keys = [await open_sessions.begin(signed_in(person)) for person in ("alice", "alice", "bob")]
-    hers, hers_too, his = [await open_sessions.console_of(key) for key in keys]
+    keys = [await open_sessions.create(signed_in(person)) for person in ("alice", "alice", "bob")]
+    hers, hers_too, his = [await open_sessions.get_console(key) for key in keys]
     assert hers is hers_too
     assert his is not hers
 
@@ -34,9 +34,9 @@ async def test_a_console_belongs_to_one_person(open_sessions: SessionStore) -> N
 async def test_a_console_uses_the_newest_token_of_those_who_are_signed_in(
     open_sessions: SessionStore,
 ) -> None:
-    await open_sessions.begin(signed_in("alice", "a.b.old"))
-    newer = await open_sessions.begin(signed_in("alice", "a.b.new", life_s=700))
-    console = await open_sessions.console_of(newer)
+    await open_sessions.create(signed_in("alice", "a.b.old"))
+    newer = await open_sessions.create(signed_in("alice", "a.b.new", life_s=700))
+    console = await open_sessions.get_console(newer)
     assert console is not None
     assert ("authorization", "Bearer a.b.new") in console.client.context.metadata()
     await open_sessions.end(newer)
@@ -49,8 +49,8 @@ async def test_the_oldest_session_ends_when_there_are_too_many(
     open_sessions: SessionStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
-    keys = [await open_sessions.begin(signed_in(person)) for person in ("alice", "bob", "carol")]
-    assert [await open_sessions.console_of(key) is not None for key in keys] == [False, True, True]
+    keys = [await open_sessions.create(signed_in(person)) for person in ("alice", "bob", "carol")]
+    assert [await open_sessions.get_console(key) is not None for key in keys] == [False, True, True]
 
 
 async def test_one_person_cannot_sign_out_the_others(
@@ -58,8 +58,8 @@ async def test_one_person_cannot_sign_out_the_others(
 ) -> None:
     monkeypatch.setattr(sessions, "MAX_SESSIONS_PER_USER", 2)
     people = ("alice", "mallory", "mallory", "mallory")
-    keys = [await open_sessions.begin(signed_in(person)) for person in people]
-    found = [await open_sessions.console_of(key) is not None for key in keys]
+    keys = [await open_sessions.create(signed_in(person)) for person in people]
+    found = [await open_sessions.get_console(key) is not None for key in keys]
     assert found == [True, False, True, True]
 
 
@@ -78,11 +78,11 @@ async def test_nobody_waits_for_the_provider_while_the_token_is_valid(
         provider = OidcClient(http, "http://127.0.0.1:1", "console", "", "")
         open_sessions = SessionStore(provider, Context(server="127.0.0.1:1"), Renderer(), 3600)
         old = signed_in("alice", "a.b.old")._replace(refresh_token="again")
-        key = await open_sessions.begin(old)
+        key = await open_sessions.create(old)
         later_s = time.time() + 500
         monkeypatch.setattr(time, "time", lambda: later_s)
         for _ in range(3):
-            console = await open_sessions.console_of(key)
+            console = await open_sessions.get_console(key)
             await asyncio.sleep(0)
         assert console is not None
         assert asked == ["a.b.old"], "a provider may accept a refresh token only once"

@@ -15,7 +15,7 @@ TLS = '[tls]\ncertificate = "console.pem"\nkey = "console.key"\n'
 
 
 def test_other_hosts_can_reach_it_by_tls_only(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"which other hosts can reach: add \[tls\]"):
+    with pytest.raises(ValueError, match=r"requires TLS; add \[tls\]"):
         load_settings(write_settings(tmp_path, "0.0.0.0:443"))
     assert load_settings(write_settings(tmp_path, "0.0.0.0:443", more=TLS)).tls is not None
     assert load_settings(write_settings(tmp_path)).tls is None

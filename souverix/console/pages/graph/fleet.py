@@ -32,9 +32,9 @@ _SYNC_LABELS = {"healthy": "syncing", "degraded": "catching up", "down": "discon
 class SyncLink(NamedTuple):
     """The sync link from a domain's controller to its parent controller. `health` is a `HEALTHS` label or "idle"."""
 
-    above: str
+    upstream: str
     health: str
-    words: str
+    label: str
     #: When the link became unreachable, if it is down or its state is unknown.
     since: Timestamp
 
@@ -45,7 +45,7 @@ class FleetGraph:
     def __init__(
         self, domains: Sequence[domain_pb2.Domain], graph: graph_pb2.GetGroupedGraphResponse
     ) -> None:
-        self.top = domains[0]
+        self.root = domains[0]
         self.domains = {domain.id: domain for domain in domains}
         self.children: defaultdict[str, list[domain_pb2.Domain]] = defaultdict(list)
         for domain in domains[1:]:
@@ -74,17 +74,19 @@ class FleetGraph:
                 by_relay.setdefault(edge.to if edge.to.startswith("nodes/") else "", []).append(
                     name
                 )
-        self.syncs = {domain.id: sync for domain in domains if (sync := self._sync(domain))}
+        self.syncs = {
+            domain.id: sync for domain in domains if (sync := self._build_sync_link(domain))
+        }
 
-    def home(self, name: str) -> str:
+    def domain_id(self, name: str) -> str:
         """Returns the ID of a vertex's domain, or an empty string if unknown. A domain vertex maps to its own ID."""
         if name.startswith("domains/"):
             return vertex_id(name)
         return self.vertices[name].domain if name in self.vertices else ""
 
-    def around(self, name: str) -> list[str]:
+    def ancestry(self, name: str) -> list[str]:
         """Returns a vertex's name, followed by the names of its enclosing domains from innermost to outermost."""
-        names, domain = [name], self.home(name)
+        names, domain = [name], self.domain_id(name)
         while domain in self.domains:
             names.append(f"domains/{domain}")
             domain = self.domains[domain].parent
@@ -103,16 +105,16 @@ class FleetGraph:
         is_shared = parent and parent.authority.record.controller == vertex_id(name)
         return name if name in self.vertices and not is_shared else ""
 
-    def above(self) -> str:
+    def upstream(self) -> str:
         """Returns the name of the controller upstream of the graph's root domain, or an empty string if there
         is none.
         """
-        if self.top.id in self.syncs:
-            return self.syncs[self.top.id].above
+        if self.root.id in self.syncs:
+            return self.syncs[self.root.id].upstream
         controllers = (name for name in self.vertices if name.startswith("controllers/"))
-        return next((name for name in controllers if self.home(name) not in self.domains), "")
+        return next((name for name in controllers if self.domain_id(name) not in self.domains), "")
 
-    def _sync(self, domain: domain_pb2.Domain) -> SyncLink | None:
+    def _build_sync_link(self, domain: domain_pb2.Domain) -> SyncLink | None:
         edge = self.uplinks.get(self.controller(domain))
         if edge is None:
             return None

@@ -88,8 +88,8 @@ class TrafficFlow(NamedTuple):
 def default_expanded_domains(fleet: FleetGraph) -> set[str]:
     """Returns the domains to expand by default: as many complete levels as fit in `MAX_ROWS`."""
     endpoints = {end for edge in fleet.declared for end in (edge_source(edge), edge.to)}
-    with_traffic = {name for end in endpoints for name in fleet.around(end)}
-    expanded, level, rows = {fleet.top.id}, [fleet.top], 0.0
+    with_traffic = {name for end in endpoints for name in fleet.ancestry(end)}
+    expanded, level, rows = {fleet.root.id}, [fleet.root], 0.0
     while level:
         children = [child for domain in level for child in fleet.children[domain.id]]
         rows += len(level) + sum(
@@ -109,105 +109,112 @@ class GraphLayout:
     """The layout of a fleet graph in which the domains in `expanded` show their contents."""
 
     def __init__(self, fleet: FleetGraph, expanded: Collection[str]) -> None:
-        self._fleet, self._opened = fleet, expanded
+        self._fleet, self._expanded = fleet, expanded
         #: Ordered from outer to inner. A relay gets a shape in every domain that it serves.
         self.shapes: list[Shape] = []
         self.lines: list[EdgeLine] = []
         self.flows: list[TrafficFlow] = []
         traffic: dict[tuple[str, str, int], list[graph_pb2.EdgeCount]] = defaultdict(list)
         for edge in fleet.declared:
-            start, end = self.shown(edge_source(edge)), self.shown(edge.to)
+            start, end = self.visible_vertex(edge_source(edge)), self.visible_vertex(edge.to)
             if start != end or start == edge.to:  # Skip edges inside a collapsed domain.
                 traffic[start, end, edge.type] += edge.counts
         self._ports = Counter(name for start, end, _ in traffic for name in (start, end))
-        depth = self._depth(fleet.top)
+        depth = self._depth(fleet.root)
         self._relay_x = GAP + depth * INDENT + INSET + CONTROLLER + LINE
         right = self._relay_x + RELAY + LINE + GROUP + depth * GAP
         if len(fleet.domains) > MAX_ROWS:
             right = max(right, LARGE_GRAPH_WIDTH)
         self._group_x = right - depth * GAP - GROUP
-        y = self._place_top(right)
+        y = self._place_root(right)
         for name in sorted(self._ports.keys() - {shape.name for shape in self.shapes}):
-            y = self._card(name, self._group_x, y, GROUP).y + CARD + GAP
-        self.width, self.height = self._route(traffic, right) + GAP, y
+            y = self._add_card(name, self._group_x, y, GROUP).y + CARD + GAP
+        self.width, self.height = self._route_flows(traffic, right) + GAP, y
 
-    def shown(self, name: str) -> str:
+    def visible_vertex(self, name: str) -> str:
         """Returns the outermost collapsed domain that hides a vertex, or the vertex itself if it is visible."""
-        domains = reversed(self._fleet.around(name)[1:])
+        domains = reversed(self._fleet.ancestry(name)[1:])
         return next(
-            (domain for domain in domains if self._fleet.home(domain) not in self._opened), name
+            (domain for domain in domains if self._fleet.domain_id(domain) not in self._expanded),
+            name,
         )
 
     def _depth(self, domain: Domain) -> int:
         """Returns the number of expanded levels in a domain's subtree."""
-        if domain.id not in self._opened:
+        if domain.id not in self._expanded:
             return 0
         return 1 + max(map(self._depth, self._fleet.children[domain.id]), default=0)
 
-    def _place_top(self, right: int) -> int:
-        top, upstream = self._fleet.top, self._fleet.above()
+    def _place_root(self, right: int) -> int:
+        top, upstream = self._fleet.root, self._fleet.upstream()
         if not upstream:
             self._relay_x -= INDENT // 2
             return self._place(top, GAP, GAP, right)
-        self._card(upstream, GAP + INSET, GAP, CONTROLLER)
-        return self._place_below([top], GAP, GAP + CARD, CARD + 3 * GAP, right)
+        self._add_card(upstream, GAP + INSET, GAP, CONTROLLER)
+        return self._place_children([top], GAP, GAP + CARD, CARD + 3 * GAP, right)
 
     def _place(self, domain: Domain, x: int, y: int, right: int) -> int:
         """Places a domain and its contents, and returns the y coordinate for the next shape."""
-        is_open = domain.id in self._opened
+        is_open = domain.id in self._expanded
         box = Shape(domain.name, "open" if is_open else "folded", x, y, right - x, TITLE)
         self.shapes.append(box)
         if is_open:
             y += TITLE
             port = (x + TRUNK, y + CARD // 2)
             if controller := self._fleet.controller(domain):
-                port = (self._card(controller, x + INSET, y, CONTROLLER).right, port[1])
+                port = (self._add_card(controller, x + INSET, y, CONTROLLER).right, port[1])
             end = max(
                 self._place_nodes(domain, port, y), y + (CARD if controller else CARD // 2) + GAP
             )
             children = self._fleet.children[domain.id]
-            box.height = self._place_below(children, x, port[1], end, right - GAP) - box.y
+            box.height = self._place_children(children, x, port[1], end, right - GAP) - box.y
         return box.y + box.height + GAP
 
     def _place_nodes(self, domain: Domain, port: tuple[int, int], y: int) -> int:
         for relay, groups in sorted(self._fleet.groups[domain.id].items()):
             source, bend_x = port, self._relay_x
             if relay:
-                card = self._card(relay, self._relay_x, y, RELAY)
-                self._join(port, bend_x, card)
+                card = self._add_card(relay, self._relay_x, y, RELAY)
+                self._add_control_line(port, bend_x, card)
                 source, bend_x = (card.right, card.middle), self._group_x
                 # A relay's own traffic leaves to the right, so start its groups on the next row.
                 y += (CARD + GAP) * (relay in self._ports or not groups)
             for group in groups:
-                self._join(source, bend_x, self._card(group, self._group_x, y, GROUP))
+                self._add_control_line(
+                    source, bend_x, self._add_card(group, self._group_x, y, GROUP)
+                )
                 y += CARD + GAP
         return y
 
-    def _join(self, source: tuple[int, int], bend_x: int, card: Shape) -> None:
+    def _add_control_line(self, source: tuple[int, int], bend_x: int, card: Shape) -> None:
         """Draws the control edge to a card. Edges from one source fan out in curves, so that they do not overlap."""
         (x, y), to_y = source, card.middle
         path = f"M{x} {y}Q{(x + bend_x) // 2} {to_y} {bend_x} {to_y}H{card.x}"
         self.lines.append(EdgeLine(path, edge_health(self._fleet.uplinks.get(card.name))))
 
-    def _place_below(self, domains: Sequence[Domain], x: int, top: int, y: int, right: int) -> int:
+    def _place_children(
+        self, domains: Sequence[Domain], x: int, top: int, y: int, right: int
+    ) -> int:
         """Places child domains from `y` downwards, along a trunk line from `top`. Returns the next free y
         coordinate.
         """
         rows = [
-            domain for domain in domains if domain.id in self._opened or domain.name in self._ports
+            domain
+            for domain in domains
+            if domain.id in self._expanded or domain.name in self._ports
         ]
         if len(domains) - len(rows) < TILES:
             rows = list(domains)
         trunk = f"M{x + TRUNK} {top}V"
         for domain in rows:
-            if domain.id in self._opened:
+            if domain.id in self._expanded:
                 middle, left = y + TITLE + CARD // 2, x + INDENT
                 end = left + (INSET if self._fleet.controller(domain) else TRUNK)
             else:
                 middle, left = y + TITLE // 2, x + INDENT + INSET
                 end = left
             self.lines.append(EdgeLine(f"{trunk}{middle}"))
-            self._sync(domain, f"M{x + TRUNK} {middle}H{end}")
+            self._add_sync_line(domain, f"M{x + TRUNK} {middle}H{end}")
             y = self._place(domain, left, y, right)
         placed = {domain.id for domain in rows}
         tiles = [domain for domain in domains if domain.id not in placed]
@@ -225,20 +232,22 @@ class GraphLayout:
                 tile = Shape(domain.name, "tile", x + column * step, y + stub, step - GAP, TILE)
                 self.shapes.append(tile)
                 centre = tile.x + tile.width // 2
-                self._sync(domain, f"M{centre} {y}v{stub}")
+                self._add_sync_line(domain, f"M{centre} {y}v{stub}")
             self.lines.append(EdgeLine(f"{trunk}{y}H{centre}"))
             y += stub + TILE + GAP
         return y
 
-    def _sync(self, domain: Domain, path: str) -> None:
+    def _add_sync_line(self, domain: Domain, path: str) -> None:
         sync = self._fleet.syncs.get(domain.id)
         self.lines.append(EdgeLine(path, sync.health, is_sync=True) if sync else EdgeLine(path))
 
-    def _card(self, name: str, x: int, y: int, width: int) -> Shape:
+    def _add_card(self, name: str, x: int, y: int, width: int) -> Shape:
         self.shapes.append(Shape(name, "card", x, y, width, CARD))
         return self.shapes[-1]
 
-    def _route(self, traffic: dict[tuple[str, str, int], list[graph_pb2.EdgeCount]], x: int) -> int:
+    def _route_flows(
+        self, traffic: dict[tuple[str, str, int], list[graph_pb2.EdgeCount]], x: int
+    ) -> int:
         """Routes each flow through the first free lane right of `x`, shortest first. Returns the lanes' right edge."""
         shapes = {shape.name: shape for shape in self.shapes}
         lanes: list[list[range]] = []

@@ -84,33 +84,35 @@ async def show_graph(
         "fleet": fleet,
         "graph": graph,
         "layout": layout,
-        "chosen": selected_vertex,
-        "affected": {layout.shown(impact.vertex) for impact in graph.impacts},
-        "losing": {(layout.shown(impact.vertex), impact.edge_type) for impact in graph.impacts},
+        "selected_vertex": selected_vertex,
+        "affected": {layout.visible_vertex(impact.vertex) for impact in graph.impacts},
+        "affected_flows": {
+            (layout.visible_vertex(impact.vertex), impact.edge_type) for impact in graph.impacts
+        },
         "connections": sort_by_health(
             edge
             for edge in fleet.declared
-            if selected_vertex in (*fleet.around(edge_source(edge)), *fleet.around(edge.to))
+            if selected_vertex in (*fleet.ancestry(edge_source(edge)), *fleet.ancestry(edge.to))
         ),
-        "faults": unhealthy_edges,
-        "broken": unhealthy_syncs,
-        "hiding": {
+        "unhealthy_edges": unhealthy_edges,
+        "unhealthy_syncs": unhealthy_syncs,
+        "domains_hiding_problems": {
             visible_vertex
             for vertex in unhealthy_vertices
-            if (visible_vertex := layout.shown(vertex)) != vertex
+            if (visible_vertex := layout.visible_vertex(vertex)) != vertex
         },
         "overlay": overlay,
         "owners": owners,
         "area": query.get("area"),
-        "address": partial(_page_url, query),
-        "toggled": partial(_toggle_url, query, expanded),
-        "fit": _truncate_middle,
-        "health_of": edge_health,
-        "id_of": vertex_id,
+        "graph_url": partial(_page_url, query),
+        "toggle_url": partial(_toggle_url, query, expanded),
+        "truncate_middle": _truncate_middle,
+        "edge_health": edge_health,
+        "vertex_id": vertex_id,
         "HEALTHS": HEALTHS,
         "TYPES": TYPES,
     }
-    return PageView("graph", "Graph", values, (fleet.top.id,))
+    return PageView("graph", "Graph", values, (fleet.root.id,))
 
 
 def _parse_ids(query: Mapping[str, str], key: str) -> set[str]:

@@ -95,7 +95,7 @@ async def test_the_offered_rollout_reaches_only_nodes_with_the_component_and_end
     assert (item.title, item.node_count) == ("global has CVE-2026-1001 in web", 1)
     assert item.cause == "severity high; lib 1 (fixed in 2) on 1 node; web 2 fixes it"
     assert item.next_step == "souverixctl create policy global/fix-web --version web=2 --wave 10%"
-    assert dict(parse_qsl(urlsplit(next_step_link(item, "/").address).query)) == {
+    assert dict(parse_qsl(urlsplit(next_step_link(item, "/").url).query)) == {
         "domain": "global",
         "id": "fix-web",
         "back": "/",
