@@ -28,7 +28,7 @@ from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
 from controller.auth.trust_bundle import build_trust_bundle
 from controller.config.moved import PastMove
 from controller.fleet.revocation.targets import CertificateRef, certificate_refs
-from controller.fleet.trust import Withdrawn, chain_above, trust_of
+from controller.fleet.trust import WithdrawnCa, read_domain_trust, resolve_issuer_chain
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
 from federation.state.retirement import retirement_message
@@ -219,7 +219,7 @@ class CertificateAuthenticator:
     def _check(self, client: ClientIdentity) -> None:
         self._check_not_retired(client.domain)
         if client.identity.kind is Kind.CONTROLLER:
-            trust = trust_of(self._state, client.domain)
+            trust = read_domain_trust(self._state, client.domain)
             if (
                 trust
                 and client.issuer_key in trust.withdrawn
@@ -300,7 +300,7 @@ class CertificateAuthenticator:
         local_cas = [
             c for c in self.credentials.current.authorities if identity_of(c).domain == domain
         ]
-        trust = trust_of(self._state, domain)
+        trust = read_domain_trust(self._state, domain)
         if trust is None:
             return local_cas
         # While a rebuilt controller refills its log, the log still lists the CA of the replaced host.
@@ -310,12 +310,15 @@ class CertificateAuthenticator:
         roots = trust.roots or [ca for ca in local_cas if identity_of(ca).is_root]
         return [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
 
-    def withdrawn_issuer(self, der: bytes) -> Withdrawn | None:
+    def withdrawn_issuer(self, der: bytes) -> WithdrawnCa | None:
         """Returns the withdrawn CA that issued a certificate, or None if there is none or `der` is malformed."""
         with contextlib.suppress(CertificateRefused):
             certificate = parse_der(der)
             domain = identity_of(certificate).domain
-            trust, former = trust_of(self._state, domain), self.former_domains.withdrawn(domain)
+            trust, former = (
+                read_domain_trust(self._state, domain),
+                self.former_domains.withdrawn(domain),
+            )
             for withdrawn_ca in former + (
                 list(trust.withdrawn.values()) if trust is not None else []
             ):
@@ -389,7 +392,9 @@ class CertificateAuthenticator:
         if issuer is not None:
             yield issuer
             # This controller's own CA chain is available even before the domain tree has been synced.
-            yield from chain_above(self._state, issuer, self.credentials.current.authorities)
+            yield from resolve_issuer_chain(
+                self._state, issuer, self.credentials.current.authorities
+            )
 
     # Long-running RPCs.
 
@@ -455,5 +460,5 @@ def identity_scope(identity: VerifiedIdentity | None = None) -> Iterator[None]:
 
 def published_cas(state: FederationState, domain: str) -> list[x509.Certificate]:
     """Returns the CAs published for a domain by its ancestors, excluding certificates for any other domain."""
-    trust = trust_of(state, domain)
+    trust = read_domain_trust(state, domain)
     return [] if trust is None else list(trust.certificates)

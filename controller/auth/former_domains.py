@@ -9,7 +9,7 @@ from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
 from controller.config.moved import PastMove
-from controller.fleet.trust import DomainTrust, Withdrawn, trust_of
+from controller.fleet.trust import DomainTrust, WithdrawnCa, read_domain_trust
 from federation.state.state import FederationState
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
@@ -40,7 +40,10 @@ class FormerDomains:
 
         Raises `CertificateRefused`.
         """
-        identity, current_trust = identity_of(certificate), trust_of(self._state, self._own_domain)
+        identity, current_trust = (
+            identity_of(certificate),
+            read_domain_trust(self._state, self._own_domain),
+        )
         former_trust = self._trust.get(identity.domain)
         if (
             former_trust is None
@@ -57,7 +60,7 @@ class FormerDomains:
             certificate, [c for c in former_trust.certificates if key_hash_of(c) in active_keys]
         )
 
-    def withdrawn(self, domain: str) -> list[Withdrawn]:
+    def withdrawn(self, domain: str) -> list[WithdrawnCa]:
         """Returns a former domain's CAs whose keys were withdrawn, either before or after the move."""
         former_trust = self._trust.get(domain)
         if former_trust is None:
@@ -72,9 +75,11 @@ class FormerDomains:
             ),
         ]
 
-    def withdrawn_keys(self) -> dict[bytes, Withdrawn]:
+    def withdrawn_keys(self) -> dict[bytes, WithdrawnCa]:
         """Returns the withdrawn CAs of the current and former domains, by key hash."""
-        trusts = filter(None, (*self._trust.values(), trust_of(self._state, self._own_domain)))
+        trusts = filter(
+            None, (*self._trust.values(), read_domain_trust(self._state, self._own_domain))
+        )
         return {key: ca for trust in trusts for key, ca in trust.withdrawn.items()}
 
     def identities_of(self, identity: Identity) -> set[str]:

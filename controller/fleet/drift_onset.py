@@ -7,7 +7,7 @@ from typing import NamedTuple
 from controller.fleet.assignment.record import Assignment
 from controller.fleet.facts import effective_ms
 from controller.fleet.twin.compliance import (
-    sources_of_differences,
+    find_drift_sources,
 )
 from controller.fleet.twin.drift import NodeDrift
 from souverix.v1 import drift_pb2
@@ -25,9 +25,7 @@ class DriftOnset(NamedTuple):
 def find_drift_onset(drift: NodeDrift) -> DriftOnset:
     """Returns the onset of the differences between a node's actual and assigned state."""
     node, violations = drift.node, limit_violations(drift)
-    sources = set[str]().union(
-        *sources_of_differences(node.effective, drift.assigned_objects).values()
-    )
+    sources = set[str]().union(*find_drift_sources(node.effective, drift.assigned_objects).values())
     times_ms = [policy.time_ms for policy in node.effective.policies if policy.name in sources]
     # Limits are not part of a revision. They apply as soon as the policy is written.
     limit_policies = {violation.policy for violation in violations}

@@ -174,7 +174,7 @@ def siblings_by_key(
     return [(key, siblings(key)) for key in keys]
 
 
-def digest_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> str:
+def compute_resource_etag(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> str:
     """Computes an etag from each aspect's concurrent values and its winning value."""
     (domain, subject, _), _ = values[0]
     parts = []

@@ -14,14 +14,14 @@ from google.protobuf.message import Message
 
 from controller.fleet.facts import (
     Facts,
-    digest_of,
+    compute_resource_etag,
     effective_time,
     exists,
     find_conflicted_aspects,
     is_unconfirmed,
     siblings_by_key,
 )
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from federation.errors import InvalidWrite, NotFound
 from federation.events import aspects
 from federation.events.aspects import EXISTENCE
@@ -77,7 +77,7 @@ class ResourceKind(Generic[M]):
 
     def etag(self, facts: Facts, domain: str, subject: str) -> str:
         """Returns the resource's etag, which changes with every write."""
-        return digest_of(facts, siblings_by_key(facts, domain, subject, self.aspects))
+        return compute_resource_etag(facts, siblings_by_key(facts, domain, subject, self.aspects))
 
     def keys(self, domain: str, subject: str) -> list[Key]:
         """Returns the state keys under which a resource is stored."""
@@ -97,7 +97,7 @@ class ResourceKind(Generic[M]):
             "name": self.name(domain, subject),
             "id": subject.partition("/")[2],
             "domain": domain,
-            "etag": digest_of(facts, values),
+            "etag": compute_resource_etag(facts, values),
             "conflicted_aspects": find_conflicted_aspects(facts, values),
         }
         existence = EXISTENCE.read(facts, domain, subject) if self.deletable else None
@@ -170,4 +170,4 @@ class SingletonKind(ResourceKind[M]):
 
     def exists(self, facts: Facts, domain: str, subject: str) -> bool:
         """Returns whether the resource's domain exists."""
-        return is_known(facts, domain)
+        return is_known_domain(facts, domain)

@@ -24,7 +24,7 @@ Path = tuple[str, ...]
 _ABSENT: Final = object()
 
 
-class Merge(NamedTuple):
+class MergeResult(NamedTuple):
     """The result of a three-way merge."""
 
     #: The merged document. It has our value wherever the sides overlap.
@@ -33,31 +33,31 @@ class Merge(NamedTuple):
     overlaps: list[Path]
 
 
-def merge_documents(base: Document, ours: Document, theirs: Document) -> Merge:
+def merge_documents(base: Document, ours: Document, theirs: Document) -> MergeResult:
     """Combines the changes that `ours` and `theirs` made to `base`. The arguments are not modified."""
     overlaps: list[Path] = []
-    return Merge(_merge((), base, ours, theirs, overlaps), overlaps)
+    return MergeResult(_merge((), base, ours, theirs, overlaps), overlaps)
 
 
 def _merge(path: Path, base: Any, ours: Any, theirs: Any, overlaps: list[Path]) -> Any:
-    if _equal(base, theirs) or _equal(ours, theirs):
+    if _is_json_equal(base, theirs) or _is_json_equal(ours, theirs):
         return ours
-    if _equal(base, ours):
+    if _is_json_equal(base, ours):
         return theirs
     is_removed = ours is _ABSENT or theirs is _ABSENT
-    objects = [{} if each is _ABSENT else each for each in (base, ours, theirs)]
-    if is_removed or not all(isinstance(each, dict) for each in objects):
+    objects = [{} if side is _ABSENT else side for side in (base, ours, theirs)]
+    if is_removed or not all(isinstance(side, dict) for side in objects):
         overlaps.append(path)
         return ours
     merged = {}
     for key in sorted(set().union(*objects)):
-        old, our, their = (each.get(key, _ABSENT) for each in objects)
+        old, our, their = (side.get(key, _ABSENT) for side in objects)
         if (value := _merge((*path, key), old, our, their, overlaps)) is not _ABSENT:
             merged[key] = value
     return merged
 
 
-def _equal(left: Any, right: Any) -> bool:
+def _is_json_equal(left: Any, right: Any) -> bool:
     if left is _ABSENT or left != right:
         return left is right
     # Python considers True equal to 1, but JSON does not.

@@ -1,6 +1,6 @@
-"""Reads the fact `certificate_authority`: a domain's authorities, those that are withdrawn, and the roots.
+"""Reads the `certificate_authority` record, which lists a domain's active CAs, withdrawn CAs and root certificates.
 
-`controller.features.rotation` changes the fact.
+`controller.features.rotation` writes the record.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRefused
 from souverix.v1 import audit_pb2, rotation_pb2
 
-#: Authorities that one domain may have at once. Two are needed during a rotation; the rest is reserve.
-MAX_AUTHORITIES = 4
+#: Maximum number of active CAs per domain. A rotation needs two, and the rest is headroom.
+MAX_CAS = 4
 
-#: Withdrawn authorities and roots that are kept. A node that has missed more rotations must be enrolled again.
+#: Number of withdrawn CAs and roots retained. A node that has missed more rotations must enroll again.
 MAX_WITHDRAWN = 16
 
-#: Size of the cache of parsed facts: one for each domain of a large federation.
+#: Size of the parsed record cache, enough for every domain in a large federation.
 CACHE_SIZE = 4_096
 
-#: The phases in which a rotation still runs.
-RUNNING = frozenset(
+#: The phases in which a rotation is in progress.
+RUNNING_PHASES = frozenset(
     {
         rotation_pb2.ROTATION_PHASE_PREPARING,
         rotation_pb2.ROTATION_PHASE_SWITCHING,
@@ -49,148 +49,155 @@ RUNNING = frozenset(
 )
 
 
-class Withdrawn(NamedTuple):
-    """An authority or a root whose certificates are refused. Times are in milliseconds since the epoch."""
+class WithdrawnCa(NamedTuple):
+    """A CA or root whose certificates are no longer accepted. Times are in milliseconds since the epoch."""
 
     certificate: x509.Certificate
-    #: When its rotation ended. None: it was stolen, and the rotation still runs.
+    #: When the rotation finished. None if the CA was compromised and the rotation is still in progress.
     withdraw_ms: int | None
-    #: From when on a thief may have had its key. None: it was not stolen.
+    #: The earliest time at which an attacker may have had the key, or None if it was not compromised.
     stolen_ms: int | None
 
-    def first_theft_ms(self, others: Iterable[Withdrawn]) -> int | None:
-        """Returns the earliest theft of this key, or of one that was withdrawn after it. None: there was none.
+    def first_theft_ms(self, others: Iterable[WithdrawnCa]) -> int | None:
+        """Returns the earliest compromise time of this key or any key withdrawn after it, or None.
 
-        A theft may be found only after the next rotation, and the file of an earlier key may have been on the same
-        host.
+        Later keys matter because a compromise may only be discovered after the next rotation, and the older key file
+        may have been on the same host.
         """
         times = (
-            each.stolen_ms
-            for each in (self, *others)
-            if (each.withdraw_ms or math.inf) >= (self.withdraw_ms or math.inf)
+            ca.stolen_ms
+            for ca in (self, *others)
+            if (ca.withdraw_ms or math.inf) >= (self.withdraw_ms or math.inf)
         )
-        return min((each for each in times if each is not None), default=None)
+        return min((time_ms for time_ms in times if time_ms is not None), default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class DomainTrust:
-    """The fact of one domain, parsed. Nobody may change `fact`: it is shared."""
+    """A domain's parsed CA record. `fact` is shared through a cache and must not be modified."""
 
     fact: facts_pb2.CertificateAuthority
-    #: The one in use first. Those that were stolen stay here until their rotation ends.
+    #: The CA certificates, with the issuing CA first. A compromised CA stays listed until its rotation finishes.
     certificates: tuple[x509.Certificate, ...]
-    #: Empty below the root's domain, and before the first rotation of the root.
+    #: The root certificates. Only set in the root domain, starting with the first root rotation.
     roots: tuple[x509.Certificate, ...]
-    #: By the hash of their key.
-    withdrawn: dict[bytes, Withdrawn]
+    #: The withdrawn CAs, by key hash.
+    withdrawn: dict[bytes, WithdrawnCa]
 
     @classmethod
     def of(cls, fact: facts_pb2.CertificateAuthority) -> DomainTrust:
-        """Parses a fact. Leaves out certificates that are malformed, or name another domain."""
+        """Parses a CA record, skipping certificates that are malformed or belong to another domain."""
         withdrawn = {
-            key_hash_of(certificate): Withdrawn(
+            key_hash_of(certificate): WithdrawnCa(
                 certificate,
-                optional_ms(each, "withdraw_time"),
-                optional_ms(each, "compromise_time"),
+                optional_ms(entry, "withdraw_time"),
+                optional_ms(entry, "compromise_time"),
             )
-            for each in fact.withdrawn[-MAX_WITHDRAWN:]
-            for certificate in _parsed([each.certificate], fact.domain)
+            for entry in fact.withdrawn[-MAX_WITHDRAWN:]
+            for certificate in _parse_certificates([entry.certificate], fact.domain)
         }
         certificates, roots = (
-            tuple(_parsed(each, fact.domain)) for each in (fact.certificates, fact.roots)
+            tuple(_parse_certificates(encoded, fact.domain))
+            for encoded in (fact.certificates, fact.roots)
         )
         return cls(fact, certificates, roots, withdrawn)
 
     @property
     def rotation(self) -> rotation_pb2.RotationState:
-        """The present or last rotation. Its id is empty if there was none."""
+        """The current or most recent rotation. Its ID is empty if there has never been one."""
         return self.fact.rotation
 
     @property
     def is_rotating(self) -> bool:
-        """Whether a rotation runs."""
-        return self.rotation.phase in RUNNING
+        """Whether a rotation is in progress."""
+        return self.rotation.phase in RUNNING_PHASES
 
     @property
     def awaits_signature(self) -> bool:
-        """Whether a rotation runs whose new authority has no certificate yet."""
+        """Whether a rotation is waiting for the new CA's certificate to be signed."""
         return self.is_rotating and not self.rotation.signed
 
     def is_withdrawn(self, certificate: x509.Certificate) -> bool:
-        """Tells whether the key of an authority or a root is withdrawn."""
+        """Returns whether the key of a CA or root certificate has been withdrawn."""
         return bool(self.withdrawn) and key_hash_of(certificate) in self.withdrawn
 
     def never_had(self, key_hash: bytes) -> bool:
-        """Tells whether a CA key certainly never belonged to this domain. Many rotations make old keys uncertain."""
+        """Returns whether a CA key definitely never belonged to this domain. Always false once the withdrawn list is
+        full.
+        """
         known = {*map(key_hash_of, self.certificates), *self.withdrawn}
         return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known
 
     def misses_theft(self, key_hash: bytes) -> bool:
-        """Tells whether a key is in use here or was withdrawn, and does not count as stolen."""
+        """Returns whether a key is one of the domain's active or withdrawn CA keys and is not marked as compromised."""
         if (withdrawn := self.withdrawn.get(key_hash)) is not None:
             return withdrawn.first_theft_ms(self.withdrawn.values()) is None
         return key_hash in map(key_hash_of, self.certificates)
 
 
 def trust_key(domain: str) -> Key[facts_pb2.CertificateAuthority]:
-    """Returns the key of a domain's fact."""
+    """Returns the state key of a domain's CA record."""
     return Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)
 
 
-def trust_of(facts: Facts, domain: str) -> DomainTrust | None:
-    """Returns a domain's fact, or None if none is known."""
+def read_domain_trust(facts: Facts, domain: str) -> DomainTrust | None:
+    """Returns a domain's parsed CA record, or None if there is none."""
     write = facts.winner(trust_key(domain))
-    return None if write is None else _trust_in(write.raw)
+    return None if write is None else _decode_trust(write.raw)
 
 
-def trust_along(facts: Facts, domain: str) -> list[DomainTrust]:
-    """Returns the known facts of a domain and of those above it, the topmost first."""
-    found = (trust_of(facts, each) for each in authority_in(facts).path_of(domain) or ())
-    return [trust for trust in found if trust is not None]
+def trust_on_path(facts: Facts, domain: str) -> list[DomainTrust]:
+    """Returns the known CA records of a domain and its ancestors, from the root down."""
+    records = (
+        read_domain_trust(facts, ancestor) for ancestor in authority_in(facts).path_of(domain) or ()
+    )
+    return [trust for trust in records if trust is not None]
 
 
 def has_rotated(facts: Facts, domain: str) -> bool:
-    """Tells whether a rotation was ever begun at or above a domain. Until then, nobody's files are changed."""
-    return any(trust.rotation.id for trust in trust_along(facts, domain))
+    """Returns whether a domain or an ancestor has ever started a CA rotation. Until then, trust files are left
+    untouched.
+    """
+    return any(trust.rotation.id for trust in trust_on_path(facts, domain))
 
 
-def root_fact(facts: Facts, domain: str) -> DomainTrust | None:
-    """Returns the fact with the roots, as known in a domain. None if the root was never replaced."""
+def read_root_trust(facts: Facts, domain: str) -> DomainTrust | None:
+    """Returns the CA record of a domain's root, or None if the root CA has never been rotated."""
     path = authority_in(facts).path_of(domain)
-    trust = trust_of(facts, path[0]) if path else None
+    trust = read_domain_trust(facts, path[0]) if path else None
     return trust if trust is not None and trust.roots else None
 
 
-def chain_above(
+def resolve_issuer_chain(
     facts: Facts, certificate: x509.Certificate, known: Sequence[x509.Certificate]
 ) -> tuple[x509.Certificate, ...]:
-    """Returns the authorities above a certificate up to the root, as far as the facts or else `known` have them.
+    """Returns a certificate's issuer chain, as far as it can be built from the CA records and `known`.
 
-    Of two certificates for one key, it takes the one in use. Raises `CertificateRefused`.
+    If a key has several certificates, the active certificate is preferred. Raises `CertificateRefused`.
     """
-    along = trust_along(facts, identity_of(certificate).domain)
-    in_force = [each for trust in along for each in (*trust.certificates, *trust.roots)]
-    withdrawn = [each.certificate for trust in along for each in trust.withdrawn.values()]
-    return tuple(issuers_above(certificate, [*in_force, *withdrawn, *known]))
+    records = trust_on_path(facts, identity_of(certificate).domain)
+    active = [ca for trust in records for ca in (*trust.certificates, *trust.roots)]
+    withdrawn = [ca.certificate for trust in records for ca in trust.withdrawn.values()]
+    return tuple(issuers_above(certificate, [*active, *withdrawn, *known]))
 
 
-def was_exposed(facts: Facts, domain: str, at_ms: int) -> bool:
-    """Tells whether a thief could act in a domain at a time, with a stolen authority of it or of one above."""
+def was_compromised_at(facts: Facts, domain: str, at_ms: int) -> bool:
+    """Returns whether a compromised CA of the domain or an ancestor was still usable at `at_ms`."""
     return any(
-        each.stolen_ms <= at_ms and (each.withdraw_ms is None or at_ms <= each.withdraw_ms)
-        for trust in trust_along(facts, domain)
-        for each in trust.withdrawn.values()
-        if each.stolen_ms is not None
+        ca.stolen_ms <= at_ms and (ca.withdraw_ms is None or at_ms <= ca.withdraw_ms)
+        for trust in trust_on_path(facts, domain)
+        for ca in trust.withdrawn.values()
+        if ca.stolen_ms is not None
     )
 
 
 def audit_record(
     fact: facts_pb2.CertificateAuthority, principal: str, source: str, left_behind: str = ""
 ) -> audit_pb2.AuditRecord:
-    """Returns the audit entry for a write of the fact. `left_behind` names those who had not followed its rotation."""
+    """Builds the audit entry for publishing a CA record. `left_behind` lists the members that missed the rotation."""
     details = {
-        "fingerprints": " ".join(hashlib.sha256(each).hexdigest() for each in fact.certificates),
-        "roots": " ".join(hashlib.sha256(each).hexdigest() for each in fact.roots),
+        "fingerprints": " ".join(hashlib.sha256(der).hexdigest() for der in fact.certificates),
+        "roots": " ".join(hashlib.sha256(der).hexdigest() for der in fact.roots),
         "rotation": fact.rotation.id,
         "phase": fact.rotation.id and enum_field_name(fact.rotation, "phase"),
         "left_behind": left_behind,
@@ -206,11 +213,11 @@ def audit_record(
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
-def _trust_in(raw: bytes) -> DomainTrust:
+def _decode_trust(raw: bytes) -> DomainTrust:
     return DomainTrust.of(event_pb2.Event.FromString(raw).certificate_authority)
 
 
-def _parsed(certificates: Iterable[bytes], domain: str) -> Iterator[x509.Certificate]:
+def _parse_certificates(certificates: Iterable[bytes], domain: str) -> Iterator[x509.Certificate]:
     for der in certificates:
         with contextlib.suppress(CertificateRefused):
             certificate = parse_der(der)

@@ -1,7 +1,9 @@
-"""The trust score of a node (decision 156). Each doubt sets a limit, and the score is the lowest of them.
+"""Computes a node's trust score. Each concern caps the score, and the lowest cap applies.
 
-A set of doubts is a number with one bit for each. `TrustEvidence` has those that follow from the node's own facts, and
-is kept in its row. Those that depend on the time, on releases or on authorities are found when somebody reads.
+For example, a node that has never attested (0.5) and is disconnected (0.75) scores 0.5.
+
+A set of concerns is a bitmask. `TrustEvidence` contains the concerns derived from the node's own records, and is stored
+in the node's read model row. Concerns that depend on time, releases or CAs are evaluated at read time.
 """
 
 from __future__ import annotations
@@ -24,7 +26,11 @@ from controller.fleet.revocation.nodes import (
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware, has_serial_vanished
-from controller.fleet.supply.installed import Installed, installed_on, verdict_on
+from controller.fleet.supply.installed import (
+    InstalledComponent,
+    list_installed_components,
+    verify_component,
+)
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import (
@@ -40,66 +46,78 @@ from federation.events.aspects import (
 from federation.events.identifiers import Key
 from souverix.v1 import attestation_pb2, node_pb2, supply_chain_pb2
 
-#: After a day, the certificate of a node has expired, and anything may have happened to it.
+#: After a day without contact, a node's certificate has expired and its state is unknown.
 UNHEARD_AFTER_MS: Final = 86_400_000
 
-#: Share of its validity after which a verification is old. A healthy node's is recorded again after half of it.
-OLD_SHARE: Final = 0.75
+#: Fraction of its lifetime after which a verification is considered old. A healthy node renews it at the halfway point.
+OLD_ATTESTATION_FRACTION: Final = 0.75
 
-#: Stands for no score. It sorts before all scores.
+#: Sentinel for a node with no score. Sorts before every real score.
 NO_SCORE: Final = -1.0
 
 
-class Doubt(enum.Enum):
-    """What speaks against a node, the worst first: the highest score that it leaves, and a text for people."""
+class TrustConcern(enum.Enum):
+    """A reason to distrust a node, most severe first. Each value is a (score cap, description) pair."""
 
-    ATTESTATION_FAILED = 0.0, "its measurements are not as expected"
-    CERTIFICATE_REVOKED = 0.0, "the last certificate that it presented is revoked"
-    AUTHORITY_REVOKED = 0.0, "an authority behind its certificate is revoked or withdrawn"
-    ISOLATED = 0.0, "it is quarantined, decommissioned in an emergency, or retired"
-    AGENT_REFUSED = 0.25, "a second agent, a wrong key or a changed backlog was refused in its name"
-    HARDWARE_MISMATCH = 0.25, "it reports other hardware than expected"
-    SERIAL_VANISHED = 0.25, "it has reported a serial number, and no longer does"
+    ATTESTATION_FAILED = 0.0, "the node's measurements failed attestation"
+    CERTIFICATE_REVOKED = 0.0, "the node's latest certificate is revoked"
+    AUTHORITY_REVOKED = 0.0, "a CA in the node's certificate chain is revoked or withdrawn"
+    ISOLATED = 0.0, "the node is quarantined, in emergency decommissioning, or retired"
+    AGENT_REFUSED = (
+        0.25,
+        (
+            "an agent claiming to be this node was rejected (duplicate agent, wrong key or altered backlog)"
+        ),
+    )
+    HARDWARE_MISMATCH = 0.25, "the reported hardware does not match the expected hardware"
+    SERIAL_VANISHED = 0.25, "the node has stopped reporting its serial number"
     SOFTWARE_UNVERIFIED = 0.25, "a component is not a verified release"
     ATTESTATION_INVALID = (
         0.25,
-        "its attestation has expired, was not answered, or has no policy to compare with",
+        "the attestation has expired, went unanswered, or has no policy to check against",
     )
-    BOOT_LOG_CHANGED = 0.25, "its boot log is not what its TPM has measured"
-    UNHEARD = 0.25, "nothing is known of it here for more than a day"
-    NOT_ATTESTED = 0.5, "it was never attested"
-    NOT_REPORTED = 0.5, "it has never reported what it runs"
-    SOFTWARE_UNKNOWN = 0.5, "the content of a component is not measured"
-    ATTESTATION_OLD = 0.75, "its attestation is in the last quarter of its validity"
-    HARDWARE_UNKNOWN = 0.75, "no serial number that it has reported is known here"
-    NOT_CURRENT = 0.75, "it, or its controller, is not connected and in sync now"
-    KEYS_IN_FILES = 0.75, "its keys are in files, in a domain that uses TPMs"
-    TPM_UNPROVED = 0.75, "no list, manufacturer or person vouches for its TPM"
-    BOOT_UNPROVED = 0.9, "its TPM has not proved how it has booted"
+    BOOT_LOG_CHANGED = 0.25, "the boot log does not match the TPM's measurements"
+    UNHEARD = 0.25, "this controller has had no data from the node for more than a day"
+    NOT_ATTESTED = 0.5, "the node has never been attested"
+    NOT_REPORTED = 0.5, "the node has never reported its state"
+    SOFTWARE_UNKNOWN = 0.5, "a component's installed content has not been measured"
+    ATTESTATION_OLD = 0.75, "the attestation is in the last quarter of its validity period"
+    HARDWARE_UNKNOWN = 0.75, "no serial number has been received from the node"
+    NOT_CURRENT = 0.75, "the node or its controller is disconnected or not in sync"
+    KEYS_IN_FILES = 0.75, "the node stores its keys in files, although its domain uses TPMs"
+    TPM_UNPROVED = (
+        0.75,
+        "the TPM is not listed, certified by a trusted manufacturer, or approved by an operator",
+    )
+    BOOT_UNPROVED = 0.9, "the node's boot has not been verified by its TPM"
 
     def __init__(self, limit: float, text: str) -> None:
         self.limit, self.text = limit, text
         self.bit = 1 << len(type(self).__members__)
 
 
-#: The doubts about a node of which nothing is known.
-_NOTHING_KNOWN: Final = Doubt.NOT_ATTESTED.bit | Doubt.NOT_REPORTED.bit | Doubt.HARDWARE_UNKNOWN.bit
+#: The concerns for a node with no data at all.
+_NOTHING_KNOWN: Final = (
+    TrustConcern.NOT_ATTESTED.bit
+    | TrustConcern.NOT_REPORTED.bit
+    | TrustConcern.HARDWARE_UNKNOWN.bit
+)
 
-_OF_HARDWARE: Final = {
-    supply_chain_pb2.HARDWARE_STATE_DIFFERENT: Doubt.HARDWARE_MISMATCH.bit,
-    supply_chain_pb2.HARDWARE_STATE_UNKNOWN: Doubt.HARDWARE_UNKNOWN.bit,
+_HARDWARE_CONCERNS: Final = {
+    supply_chain_pb2.HARDWARE_STATE_DIFFERENT: TrustConcern.HARDWARE_MISMATCH.bit,
+    supply_chain_pb2.HARDWARE_STATE_UNKNOWN: TrustConcern.HARDWARE_UNKNOWN.bit,
 }
-_OF_BOOT_LOG: Final = {
+_BOOT_LOG_CONCERNS: Final = {
     attestation_pb2.BOOT_LOG_STATE_MATCHES: 0,
-    attestation_pb2.BOOT_LOG_STATE_CHANGED: Doubt.BOOT_LOG_CHANGED.bit,
-    attestation_pb2.BOOT_LOG_STATE_SHORTENED: Doubt.BOOT_LOG_CHANGED.bit,
+    attestation_pb2.BOOT_LOG_STATE_CHANGED: TrustConcern.BOOT_LOG_CHANGED.bit,
+    attestation_pb2.BOOT_LOG_STATE_SHORTENED: TrustConcern.BOOT_LOG_CHANGED.bit,
 }
-_OF_SOFTWARE: Final = {
-    supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED: Doubt.SOFTWARE_UNVERIFIED.bit,
-    supply_chain_pb2.COMPONENT_VERDICT_UNKNOWN: Doubt.SOFTWARE_UNKNOWN.bit,
+_SOFTWARE_CONCERNS: Final = {
+    supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED: TrustConcern.SOFTWARE_UNVERIFIED.bit,
+    supply_chain_pb2.COMPONENT_VERDICT_UNKNOWN: TrustConcern.SOFTWARE_UNKNOWN.bit,
 }
 
-#: The aspects of a node that `trust_evidence` needs.
+#: The node aspects that `trust_evidence` reads.
 TRUST_ASPECTS: Final = (
     *(ATTESTATION, LIFECYCLE, TRUST_CHAIN, RECONNECT_INCIDENT),
     *(NODE_SPEC, INVENTORY, ACTUAL_STATE, TPM_BINDING),
@@ -107,141 +125,171 @@ TRUST_ASPECTS: Final = (
 
 
 class TrustEvidence(NamedTuple):
-    """What follows from the facts of a node, the revocations of its certificates, and who vouches for its TPM."""
+    """The trust inputs derived from a node's own records, its certificate revocations and its TPM endorsement."""
 
     doubts: int
-    #: From `node_certificate_issuer`.
+    #: The issuer of the node's certificate, as "{domain}/{CA key hash}".
     issuer: str
-    #: When its verification becomes old, in milliseconds since the epoch. 0: it is not verified.
+    #: When the node's verification becomes old, in milliseconds since the epoch, or 0 if the node is not verified.
     attestation_old_ms: int
     key_storage: supply_chain_pb2.KeyStorage
 
 
 def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> TrustEvidence:
-    """Returns the evidence about a node. `bodies` has those of `TRUST_ASPECTS` that were written."""
+    """Collects a node's trust evidence. `bodies` contains the node's values for `TRUST_ASPECTS`, where they exist."""
     inventory, incident = bodies.get(INVENTORY), bodies.get(RECONNECT_INCIDENT)
-    doubts, old_ms = Doubt.HARDWARE_UNKNOWN.bit, 0
+    concerns, old_ms = TrustConcern.HARDWARE_UNKNOWN.bit, 0
     if inventory is not None:
         spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
-        doubts = _OF_HARDWARE.get(check_hardware(spec, inventory).state, 0)
+        concerns = _HARDWARE_CONCERNS.get(check_hardware(spec, inventory).state, 0)
         if has_serial_vanished(spec, inventory):
-            doubts = doubts & ~Doubt.HARDWARE_UNKNOWN.bit | Doubt.SERIAL_VANISHED.bit
-    if (attested := bodies.get(ATTESTATION)) is None:
-        doubts |= Doubt.NOT_ATTESTED.bit
-    elif recorded_integrity(attested) is Integrity.VERIFIED:
-        begin_ms = attested.last_verified_time.ToMilliseconds()
+            concerns = (
+                concerns & ~TrustConcern.HARDWARE_UNKNOWN.bit | TrustConcern.SERIAL_VANISHED.bit
+            )
+    if (attestation := bodies.get(ATTESTATION)) is None:
+        concerns |= TrustConcern.NOT_ATTESTED.bit
+    elif recorded_integrity(attestation) is Integrity.VERIFIED:
+        verified_ms = attestation.last_verified_time.ToMilliseconds()
         old_ms = max(
-            1, begin_ms + int(OLD_SHARE * (attested.expire_time.ToMilliseconds() - begin_ms))
+            1,
+            verified_ms
+            + int(
+                OLD_ATTESTATION_FRACTION * (attestation.expire_time.ToMilliseconds() - verified_ms)
+            ),
         )
-    elif recorded_integrity(attested) is Integrity.FAILED:
-        doubts |= Doubt.ATTESTATION_FAILED.bit
+    elif recorded_integrity(attestation) is Integrity.FAILED:
+        concerns |= TrustConcern.ATTESTATION_FAILED.bit
     else:
-        doubts |= Doubt.ATTESTATION_INVALID.bit
+        concerns |= TrustConcern.ATTESTATION_INVALID.bit
     if ACTUAL_STATE not in bodies:
-        doubts |= Doubt.NOT_REPORTED.bit
+        concerns |= TrustConcern.NOT_REPORTED.bit
     if get_lifecycle_stage(bodies.get(LIFECYCLE)) in ISOLATED:
-        doubts |= Doubt.ISOLATED.bit
+        concerns |= TrustConcern.ISOLATED.bit
     if incident is not None and not incident.HasField("resolve_time"):
-        doubts |= Doubt.AGENT_REFUSED.bit
+        concerns |= TrustConcern.AGENT_REFUSED.bit
     chain = bodies.get(TRUST_CHAIN)
     issuer = node_certificate_issuer(facts, domain, subject, chain)
     if is_node_revoked(facts, issuer.partition("/")[0] or domain, subject, chain):
-        doubts |= Doubt.CERTIFICATE_REVOKED.bit
-    key_storage, of_tpm = _key_evidence(facts, domain, subject, bodies)
-    return TrustEvidence(doubts | of_tpm, issuer, old_ms, key_storage)
+        concerns |= TrustConcern.CERTIFICATE_REVOKED.bit
+    key_storage, tpm_concerns = _key_evidence(facts, domain, subject, bodies)
+    return TrustEvidence(concerns | tpm_concerns, issuer, old_ms, key_storage)
 
 
 def _key_evidence(
     facts: Facts, domain: str, subject: str, bodies: Bodies
 ) -> tuple[supply_chain_pb2.KeyStorage, int]:
-    """Returns where the keys of a node are, and the doubts about its TPM."""
+    """Returns where a node stores its keys, and the bitmask of concerns about its TPM."""
     binding = binding_if_active(bodies.get(TPM_BINDING))
     if binding is None:
         if TRUST_CHAIN in bodies or ACTUAL_STATE in bodies:
             return supply_chain_pb2.KEY_STORAGE_FILES, 0
         return supply_chain_pb2.KEY_STORAGE_UNSPECIFIED, 0
-    doubts = Doubt.BOOT_UNPROVED.bit
+    concerns = TrustConcern.BOOT_UNPROVED.bit
     if quote := latest_bound_quote(binding, bodies.get(ATTESTATION)):
-        doubts = _OF_BOOT_LOG.get(quote.boot.log_state, doubts)
+        concerns = _BOOT_LOG_CONCERNS.get(quote.boot.log_state, concerns)
         if quote.HasField("counter_regression"):
-            return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts
+            return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, concerns
     if current_tpm_evidence(facts, domain, subject.partition("/")[2], binding):
-        return supply_chain_pb2.KEY_STORAGE_HARDWARE, doubts
-    return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts | Doubt.TPM_UNPROVED.bit
+        return supply_chain_pb2.KEY_STORAGE_HARDWARE, concerns
+    return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, concerns | TrustConcern.TPM_UNPROVED.bit
 
 
-class PresentDoubts:
-    """Finds the doubts that a node's own facts do not tell. It caches them, so use one instance for one answer."""
+class ConcernEvaluator:
+    """Evaluates the concerns that depend on time, releases and CAs. Results are cached, so create an instance per
+    request.
+    """
 
     def __init__(self, facts: Facts, now_ms: int) -> None:
         self._facts, self._now_ms = facts, now_ms
         self._verdict_on = functools.cache(
-            functools.partial(verdict_on, AdmissionPolicy(facts, now_ms))
+            functools.partial(verify_component, AdmissionPolicy(facts, now_ms))
         )
         self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, facts))
 
-    def of_software(self, domain: str, installed: tuple[Installed, ...]) -> int:
-        """Returns the doubts about all components of a node."""
-        return sum({_OF_SOFTWARE.get(self._verdict_on(domain, each)[0], 0) for each in installed})
+    def of_software(self, domain: str, installed: tuple[InstalledComponent, ...]) -> int:
+        """Returns the concerns about a node's installed components."""
+        return sum(
+            {
+                _SOFTWARE_CONCERNS.get(self._verdict_on(domain, component)[0], 0)
+                for component in installed
+            }
+        )
 
     def of_issuer(self, issuer: str) -> int:
-        """Returns the doubts about the authorities behind a certificate."""
-        return Doubt.AUTHORITY_REVOKED.bit * self._is_revoked(issuer)
+        """Returns the concerns about the CAs in a node's certificate chain."""
+        return TrustConcern.AUTHORITY_REVOKED.bit * self._is_revoked(issuer)
 
     def of_key_files(self, domain: str) -> int:
-        """Returns the doubts about a node without a TPM. Rollouts select by the score, so an upgrade must add none."""
-        return Doubt.KEYS_IN_FILES.bit * expects_tpms(self._facts, domain)
+        """Returns the concerns about a node that stores its keys in files.
 
-    def of_age(self, doubts: Any, old_ms: Any, attested_until_ms: Any, known_until_ms: Any) -> Any:
-        """Returns `doubts` with those that time brings. Takes the numbers of one node, or arrays for many."""
+        Rollouts can select nodes by score, so file keys only lower the score in domains that use TPMs.
+        """
+        return TrustConcern.KEYS_IN_FILES.bit * expects_tpms(self._facts, domain)
+
+    def of_age(
+        self, concerns: Any, old_ms: Any, attested_until_ms: Any, known_until_ms: Any
+    ) -> Any:
+        """Returns `concerns` with the time-dependent concerns added.
+
+        Each argument is a number for one node or an array for many. Times are in milliseconds since the epoch.
+
+        Args:
+            concerns: The bitmask of concerns found so far.
+            old_ms: When the verification becomes old, or 0 if the node is not verified.
+            attested_until_ms: When the verification expires.
+            known_until_ms: The latest time at which the node's reported state was known to be current.
+        """
         now_ms, is_verified = self._now_ms, old_ms > 0
-        has_reported = (doubts & Doubt.NOT_REPORTED.bit) == 0
+        has_reported = (concerns & TrustConcern.NOT_REPORTED.bit) == 0
         is_old = is_verified & (old_ms <= now_ms) & (now_ms < attested_until_ms)
         return (
-            doubts
-            | Doubt.ATTESTATION_OLD.bit * is_old
-            | Doubt.ATTESTATION_INVALID.bit * (is_verified & (attested_until_ms <= now_ms))
-            | Doubt.NOT_CURRENT.bit * (has_reported & (known_until_ms < now_ms))
-            | Doubt.UNHEARD.bit * (has_reported & (known_until_ms < now_ms - UNHEARD_AFTER_MS))
+            concerns
+            | TrustConcern.ATTESTATION_OLD.bit * is_old
+            | TrustConcern.ATTESTATION_INVALID.bit * (is_verified & (attested_until_ms <= now_ms))
+            | TrustConcern.NOT_CURRENT.bit * (has_reported & (known_until_ms < now_ms))
+            | TrustConcern.UNHEARD.bit
+            * (has_reported & (known_until_ms < now_ms - UNHEARD_AFTER_MS))
         )
 
 
-def score_of(doubts: int) -> float:
-    """Returns the score from 0 to 1, or `NO_SCORE`."""
-    if doubts == _NOTHING_KNOWN:
+def compute_trust_score(concerns: int) -> float:
+    """Returns the score for a bitmask of concerns, from 0 to 1, or `NO_SCORE` if there is no data."""
+    if concerns == _NOTHING_KNOWN:
         return NO_SCORE
-    return min((each.limit for each in Doubt if each.bit & doubts), default=1.0)
+    return min((concern.limit for concern in TrustConcern if concern.bit & concerns), default=1.0)
 
 
 @functools.lru_cache(maxsize=256)
-def trust_with(doubts: int) -> supply_chain_pb2.Trust:
-    """Returns a score with its reasons. Nobody may change the message: the nodes of a list share it."""
+def build_trust_message(concerns: int) -> supply_chain_pb2.Trust:
+    """Builds a `Trust` message with the score and its reasons. The result is cached and must not be modified."""
     trust = supply_chain_pb2.Trust()
-    if (score := score_of(doubts)) != NO_SCORE:
+    if (score := compute_trust_score(concerns)) != NO_SCORE:
         trust.trust_score = score
-    for each in Doubt:
-        if each.bit & doubts:
-            trust.reasons.add(reason=each.name, score_limit=each.limit, message=each.text)
+    for concern in TrustConcern:
+        if concern.bit & concerns:
+            trust.reasons.add(reason=concern.name, score_limit=concern.limit, message=concern.text)
     return trust
 
 
 def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
-    """Fills the score of a composed node, its reasons, and where its keys are."""
+    """Populates the trust score, its reasons and the key storage type of a node twin."""
     bodies: Any = {
         aspect: body
         for aspect in TRUST_ASPECTS
         if (body := aspect.read(facts, node.domain, node.name)) is not None
     }
-    doubts, issuer, old_ms, node.trust.key_storage = trust_evidence(
+    concerns, issuer, old_ms, node.trust.key_storage = trust_evidence(
         facts, node.domain, node.name, bodies
     )
-    present = PresentDoubts(facts, freshness.now_ms)
-    doubts |= present.of_issuer(issuer)
+    evaluator = ConcernEvaluator(facts, freshness.now_ms)
+    concerns |= evaluator.of_issuer(issuer)
     if node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_FILES:
-        doubts |= present.of_key_files(node.domain)
-    doubts |= present.of_software(node.domain, installed_on(node.actual_state))
+        concerns |= evaluator.of_key_files(node.domain)
+    concerns |= evaluator.of_software(node.domain, list_installed_components(node.actual_state))
     key = Key(node.domain, node.name, ACTUAL_STATE)
     report_ms = effective_ms(facts, key, report) if (report := facts.winner(key)) else 0
     known_until_ms = reported_until_ms(node, report_ms, freshness)
     expire_ms = node.trust.runtime_attestation.expire_time.ToMilliseconds()
-    node.trust.MergeFrom(trust_with(present.of_age(doubts, old_ms, expire_ms, known_until_ms)))
+    node.trust.MergeFrom(
+        build_trust_message(evaluator.of_age(concerns, old_ms, expire_ms, known_until_ms))
+    )

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.config_files import add_labels
-from controller.fleet.supply.pin_successions import successions_along
+from controller.fleet.supply.pin_successions import collect_pin_successions
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
@@ -127,7 +127,7 @@ class DriftCorrector:
     def _send_successions(self, link: Link) -> None:
         """Sends the key successions unless the node already has them. They must be sent before any release."""
         if link.pin_successions is not None:
-            successions, digest = successions_along(self._replica.state, link.domain)
+            successions, digest = collect_pin_successions(self._replica.state, link.domain)
             if digest != link.pin_successions:
                 link.pin_successions = digest
                 link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))

@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from controller.fleet.facts import Facts, home_of, set_time
-from controller.fleet.supply.hardware import keep_first_hardware
+from controller.fleet.supply.hardware import preserve_first_hardware
 from controller.fleet.twin.node import DROPS_MATTER_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, NodeBudgets
 from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
@@ -130,7 +130,9 @@ def draft_reports(
         if entry.aspect == ACTUAL_STATE:
             set_time(entry.report.actual_state.runtime.last_heartbeat_time, now_ms)
         elif entry.aspect == INVENTORY:
-            keep_first_hardware(entry.report.inventory, INVENTORY.read(proposal, domain, subject))
+            preserve_first_hardware(
+                entry.report.inventory, INVENTORY.read(proposal, domain, subject)
+            )
         body, paid_ms = getattr(entry.report, entry.aspect), math.ceil(account.paid_until_ms)
         report_marker = (source, sequence, max(1, paid_ms))
         proposal.write(

@@ -11,7 +11,7 @@ from cryptography import x509
 
 from controller.config.differences import ConfigMismatch
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.fleet.trust import CACHE_SIZE, MAX_AUTHORITIES, trust_of
+from controller.fleet.trust import CACHE_SIZE, MAX_CAS, read_domain_trust
 from controller.scheduling.steady_clock import utc_now
 from federation.state.state import FederationState
 from souverix.trust.bounded_files import read_bounded
@@ -58,14 +58,14 @@ def _configured_file(config: ControllerConfig) -> CaFile | None:
 
 def unpublished_file(config: ControllerConfig, state: FederationState) -> CaFile | None:
     """Returns the configured CA file while the log has no CA. After that, the file need not exist."""
-    return None if trust_of(state, config.controller.domain) else _configured_file(config)
+    return None if read_domain_trust(state, config.controller.domain) else _configured_file(config)
 
 
 def find_ca_mismatches(
     config: ControllerConfig, state: FederationState
 ) -> Iterator[ConfigMismatch]:
     """Yields a mismatch if the configured file contains a CA that was never recorded in the event log."""
-    file, trust = _configured_file(config), trust_of(state, config.controller.domain)
+    file, trust = _configured_file(config), read_domain_trust(state, config.controller.domain)
     if file and trust and any(map(trust.never_had, _read_key_hashes(file, stamp_of(file.path)))):
         yield ConfigMismatch(
             "trust.certificate_authority",
@@ -89,9 +89,7 @@ def _read_key_hashes(file: CaFile, _stamp: object) -> frozenset[bytes]:
 def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple[bytes, ...]:
     """Returns a file's certificates in DER, verified against `credentials`, if any. Raises `ConfigError`."""
     try:
-        certificates = parse_pem(
-            read_bounded(file.path, MAX_PEM_BYTES), MAX_AUTHORITIES * MAX_CHAIN
-        )
+        certificates = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_CAS * MAX_CHAIN)
         domain_cas = [ca for ca in certificates if identity_of(ca).domain == file.domain]
         if credentials is not None:
             current = credentials.current
@@ -104,10 +102,10 @@ def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple
         raise ConfigError(
             f"invalid certificate_authority file {file.path} for domain {file.domain}: {error}"
         ) from error
-    if not 0 < len(domain_cas) <= MAX_AUTHORITIES:
+    if not 0 < len(domain_cas) <= MAX_CAS:
         raise ConfigError(
             f"certificate_authority file {file.path} contains {len(domain_cas)} CA certificates for "
-            f"domain {file.domain}; expected 1 to {MAX_AUTHORITIES}"
+            f"domain {file.domain}; expected 1 to {MAX_CAS}"
         )
     return tuple(to_der(certificate) for certificate in domain_cas)
 

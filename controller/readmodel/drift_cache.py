@@ -23,8 +23,8 @@ from controller.fleet.drift_waivers import (
 from controller.fleet.facts import Bodies
 from controller.fleet.revisions.history import PolicyHistory, histories_along
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.config_files import difference_of
-from controller.fleet.supply.installed import installed_in
+from controller.fleet.supply.config_files import describe_file_drift
+from controller.fleet.supply.installed import to_installed_component
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.component_views import (
@@ -163,11 +163,11 @@ def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Ite
     yield actual.applications.SerializeToString()
     for each in actual.components:
         values = (
-            *installed_in(each),
+            *to_installed_component(each),
             *(each.config_hash, each.HasField("configuration")),
             *(each.updater, each.is_application, each.is_unmanaged),
             *(each.version_was_declared, each.configuration_was_declared),
-            difference_of(each.files, spec.labels)[0] if each.HasField("files") else None,
+            describe_file_drift(each.files, spec.labels)[0] if each.HasField("files") else None,
             # The guard orders versions such as Git hashes by the node's updates.
             sorted({(update.previous_version, update.version) for update in each.updates}),
         )

@@ -37,7 +37,7 @@ from controller.fleet.facts import (
     updated_ms,
 )
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
-from controller.fleet.supply.installed import Installed, installed_on
+from controller.fleet.supply.installed import InstalledComponent, list_installed_components
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
 from controller.fleet.twin.component_views import (
     ByComponent,
@@ -265,7 +265,7 @@ class NodeSummary(NamedTuple):
     usual_update_s: UInt16 = DEFAULT_UPDATE_S
     #: What it reports of its components.
     installed: Annotated[
-        tuple[Installed, ...],
+        tuple[InstalledComponent, ...],
         Field("supply_chain.components.name", "installed", compared_as=FieldType.TAGS, part=0),
     ] = ()
     #: The outline of its assignment, from `outline_of`.
@@ -442,7 +442,7 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         fields["serial_hash"] = hash_of(spec.hardware.serial)
     if actual is not None:
         fields["release"] = _release(actual, component_type)
-        fields["installed"] = installed_on(actual)
+        fields["installed"] = list_installed_components(actual)
         if actual.HasField("last_applied_time"):
             fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
         if actual.components:

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from operator import attrgetter, itemgetter
 
-from controller.fleet.supply.installed import Installed
+from controller.fleet.supply.installed import InstalledComponent
 from controller.readmodel.drift_cache import Basis, DomainInputs
 from controller.readmodel.node_summary import SUMMARY_VERSION, NodeSummary
 from souverix.internal.v1 import snapshot_pb2
@@ -79,7 +79,7 @@ def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
         *map(_paired, _pairs_of(stored)),
         (stored.named_policy, _paired(stored.declared_versions)),
         (_paired(stored.reported_versions), _paired(stored.config_hashes), stored.policy_version),
-        tuple(map(Installed, installed, installed, installed)),
+        tuple(map(InstalledComponent, installed, installed, installed)),
     ]
     for name, default, index in _OPTIONAL:
         if not values[index] and not stored.HasField(name):

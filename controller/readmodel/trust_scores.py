@@ -8,7 +8,7 @@ import numpy as np
 
 from controller.fleet.enrollment.hardware import ENTRIES, MANUFACTURERS, enrolling_domain
 from controller.fleet.revocation.nodes import revoked_principals
-from controller.fleet.trust_score import PresentDoubts, score_of
+from controller.fleet.trust_score import ConcernEvaluator, compute_trust_score
 from controller.readmodel.columns import READ, Column, NodeColumns, Rows
 from federation.events.aspects import EXISTENCE, REVOCATION
 from federation.state.state import Applied, FederationState
@@ -19,7 +19,7 @@ from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 def doubts_in(columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int) -> Column:
     """Returns all doubts about some nodes. Each distinct software of a domain, and each issuer, is judged once."""
     assert columns.facts is not None  # noqa: S101 whoever filters nodes has made the columns from facts
-    present = PresentDoubts(columns.facts, now_ms)
+    present = ConcernEvaluator(columns.facts, now_ms)
     domains, installed, issuers = (
         columns.values[name].values for name in ("domain", "installed", "issuer")
     )
@@ -42,7 +42,7 @@ def doubts_in(columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: 
 
 def scores_of(doubts: Column) -> Column:
     """Returns the score of each node, or `NO_SCORE`."""
-    return _map(score_of, doubts, float)
+    return _map(compute_trust_score, doubts, float)
 
 
 def mark_restored(columns: NodeColumns, state: FederationState) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.config.sections import ControllerConfig
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from federation.events.identifiers import controller_id_for_domain
 from federation.state.moves import find_reserving_move
 from federation.state.names import domains_with_collision
@@ -51,7 +51,7 @@ def child_controllers(config: ControllerConfig, state: FederationState) -> dict[
         controller: domain
         for parent in table.domains_represented_by(config.controller.id)
         for domain in table.children_of(parent)
-        if (controller := table.records[domain].controller) and is_known(state, domain)
+        if (controller := table.records[domain].controller) and is_known_domain(state, domain)
     }
 
 

@@ -20,7 +20,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.supply.trust import Trust, read_signer
+from controller.fleet.supply.trust import SupplyTrust, read_signer
 from controller.fleet.supply.verification import Verification
 from souverix.trust.authority import Authority, new_request, new_root, requested_key
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
@@ -59,7 +59,7 @@ class _Evidence(InProcess):
             uses=uses,
         )
         demands = frozenset({artifact_pb2.REQUIREMENT_SIGNATURE, artifact_pb2.REQUIREMENT_SBOM})
-        self._trust = Trust(
+        self._trust = SupplyTrust(
             "zone",
             (read_signer(entry),),
             demands,

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.facts import digest_of, siblings_by_key
+from controller.fleet.facts import compute_resource_etag, siblings_by_key
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId
@@ -172,7 +172,7 @@ def left_behind(state: FederationState) -> dict[str, Any]:
             for stream, held in state.streams.items()
         },
         "subjects": {
-            (domain, subject): digest_of(
+            (domain, subject): compute_resource_etag(
                 state,
                 siblings_by_key(state, domain, subject, sorted(state.table.peek(domain, subject))),
             )

@@ -9,7 +9,7 @@ import asyncio
 from functools import partial
 
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.trust import audit_record, trust_key, trust_of
+from controller.fleet.trust import audit_record, read_domain_trust, trust_key
 from controller.pki.authority_files import read_ca_file, unpublished_file
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -26,7 +26,7 @@ async def publish_missing(replica: Replica, journal: Journal) -> None:
 
 
 def _begin(proposal: Proposal, fact: CertificateAuthority) -> None:
-    if trust_of(proposal, fact.domain) is None:
+    if read_domain_trust(proposal, fact.domain) is None:
         principal = f"controller:{proposal.identity.controller}"
         proposal.write(*trust_key(fact.domain), fact, principal=principal)
         record = audit_record(fact, principal, "configuration")

@@ -14,7 +14,7 @@ from controller.features.attention.scores import Score, score_of
 from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.facts import (
     Facts,
-    digest_of,
+    compute_resource_etag,
     effective_time,
     optional_timestamp,
     siblings_by_key,
@@ -194,6 +194,6 @@ def item_name(id_: str) -> str:
 
 def item_etag(facts: Facts, item: Item) -> str:
     """Returns an etag that changes with each mark."""
-    return digest_of(
+    return compute_resource_etag(
         facts, siblings_by_key(facts, item.domain, item_name(item.id), [ATTENTION_MARK])
     )

@@ -12,7 +12,7 @@ from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare, resource_blocker
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import id_in_name
 from controller.replica.node_rules import (
     check_etag,
@@ -182,7 +182,7 @@ class ConflictService(Part):
             return
         role = RULES[ruled_aspects(key)[0]].role
         if not (
-            is_known(facts, home.domain)
+            is_known_domain(facts, home.domain)
             and self._replica.authorizer.allows(role, caller, home.domain)
         ):
             raise AccessDenied(

@@ -36,7 +36,7 @@ from controller.fleet.twin.domain import (
     check_domain,
     compose_domain,
     domain_etag,
-    is_known,
+    is_known_domain,
     tree_sort_key,
 )
 from controller.fleet.twin.field_masks import apply_update_mask, masks_below
@@ -92,7 +92,9 @@ class DomainReader:
 
     def show(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired, not known, or has no node of the filter."""
-        if domain not in authority_in(self.facts).records or not is_known(self.facts, domain):
+        if domain not in authority_in(self.facts).records or not is_known_domain(
+            self.facts, domain
+        ):
             return None
         resource = compose_domain(self.facts, domain, self.freshness)
         if self.summaries is not None:
@@ -234,7 +236,7 @@ class DomainMethods(Part):
         known_domains = [
             domain
             for domain in domains_in_scope(state, request)
-            if is_known(state, domain) or domain in state.authority.retired
+            if is_known_domain(state, domain) or domain in state.authority.retired
         ]
         reader = await self._reader(request, known_domains, caller)
         show_domain = reader.show_retired if request.retired else reader.show

@@ -13,7 +13,7 @@ from controller.fleet.twin.domain import (
     authority_etag,
     compose_domain,
     domain_etag,
-    is_known,
+    is_known_domain,
     nodes_in,
 )
 from controller.fleet.twin.fields import check_id, check_text, id_in_name
@@ -94,7 +94,7 @@ class Governance(Part):
                 return
             check_etag(request.etag, domain_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE)
-            below = [d for d in table.subtree_of(domain)[1:] if is_known(self._state, d)]
+            below = [d for d in table.subtree_of(domain)[1:] if is_known_domain(self._state, d)]
             if below and not request.include_subtree:
                 raise WrongState(
                     f"domain {domain} has domains below it: {some_of(below, MAX_DOMAINS_NAMED)}",

@@ -14,7 +14,7 @@ from cryptography import x509
 from controller.auth.caller import Caller
 from controller.features.domains.api import check_new_spec, require_depth, require_new
 from controller.features.domains.governance import check_sync, write_domain
-from controller.fleet.trust import DomainTrust, trust_along, trust_key, trust_of
+from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.authority_files import TreePosition, check_position
@@ -62,7 +62,7 @@ class ChildRegistration(Part):
                 self._add(context, child)
             if ca is None:
                 return
-            if (trust := trust_of(context.proposal, domain)) is not None:
+            if (trust := read_domain_trust(context.proposal, domain)) is not None:
                 _check_ca_is_known(ca, trust)
                 return
             check_autonomy(context, OPERATE, parent)
@@ -134,7 +134,7 @@ class ChildRegistration(Part):
         if self._replica.credentials is None:
             return  # A plaintext controller has no roots to verify against.
         credentials, parent = self._replica.credentials.current, child.spec.parent
-        ancestors = trust_along(self._state, parent)
+        ancestors = trust_on_path(self._state, parent)
         published = [certificate for trust in ancestors for certificate in trust.certificates]
 
         def is_active(certificate: x509.Certificate) -> bool:

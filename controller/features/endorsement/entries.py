@@ -15,7 +15,7 @@ from controller.fleet.enrollment.hardware import (
     read_key_entry,
 )
 from controller.fleet.facts import Facts, authority_in, exists, home_of
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_node_spec
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY
@@ -43,7 +43,7 @@ class NodeIndex:
         """Yields domain and subject of each entry that names a node."""
         for domain, subject in self._places.get(node, ()):
             entry = read_key_entry(facts, domain, subject)
-            if entry is not None and entry.node == node and is_known(facts, domain):
+            if entry is not None and entry.node == node and is_known_domain(facts, domain):
                 yield domain, subject
 
 

@@ -6,7 +6,7 @@ from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import exists, home_of
-from controller.fleet.trust import Withdrawn
+from controller.fleet.trust import WithdrawnCa
 from controller.nodelink.agent_keys import is_bound_to_certificate, is_pinned_before
 from controller.replica.replica import Replica
 from federation.events.aspects import AGENT_KEY
@@ -19,7 +19,7 @@ def check_pinned_key(
     replica: Replica,
     client: ClientIdentity,
     request: join_pb2.RecoverCertificateRequest,
-    withdrawn: Withdrawn,
+    withdrawn: WithdrawnCa,
     former_domains: FormerDomains,
 ) -> None:
     """Raises `EnrollmentRejected` unless the pinned key of the machine that the certificate names has signed."""

@@ -16,8 +16,8 @@ from controller.fleet.declared_secrets import secrets_in_domain
 from controller.fleet.enrollment.enrollments import read_issued_certificate
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import exists
-from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, trust_key, trust_of
-from controller.fleet.twin.domain import is_known
+from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, read_domain_trust, trust_key
+from controller.fleet.twin.domain import is_known_domain
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
 from controller.replica.replica import Replica
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
@@ -44,7 +44,7 @@ def why_not_replaceable(state: FederationState, domain: str, parent: str) -> str
     is_child = record is not None and record.parent == parent
     if is_child and domain in table.retired:
         return f"domain {domain} is retired, and ids are never used again"
-    if record is None or not is_child or not is_known(state, domain):
+    if record is None or not is_child or not is_known_domain(state, domain):
         return f"{parent} has no child domain {domain}"
     if record.controller != controller_id_for_domain(domain):
         return f"domain {domain} has no controller named {controller_id_for_domain(domain)}"
@@ -66,7 +66,9 @@ def draft_replacement(
     state, controller = proposal.state, controller_id_for_domain(domain)
     if why := why_not_replaceable(state, domain, proposal.identity.domain):
         raise EnrollmentRejected("REPLACEMENT_REJECTED", why, domain=domain)
-    trust = trust_of(proposal, domain) or DomainTrust.of(CertificateAuthority(domain=domain))
+    trust = read_domain_trust(proposal, domain) or DomainTrust.of(
+        CertificateAuthority(domain=domain)
+    )
     old_cas = (*map(key_hash_of, trust.certificates), *trust.withdrawn)
     if state.keys.knows(controller, compute_key_id(signing_key)) or key_hash_of(ca) in old_cas:
         raise EnrollmentRejected(

@@ -21,7 +21,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import DeclaredEdges
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.updates import display_lifecycle
-from controller.fleet.twin.connectivity import controller_mode, mode_now
+from controller.fleet.twin.connectivity import controller_mode, current_node_mode
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.vertices import (
     COLLECTIONS,
@@ -258,7 +258,7 @@ class GraphReads:
 
     def _fill_node(self, message: graph_pb2.Vertex, vertex: str) -> None:
         domain = message.domain
-        mode = mode_now(self._facts, domain, vertex, self._freshness)
+        mode = current_node_mode(self._facts, domain, vertex, self._freshness)
         if int(mode) in set(map(int, Mode)):
             message.mode = mode
         spec = NODE_SPEC.read(self._facts, domain, vertex)

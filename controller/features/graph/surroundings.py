@@ -13,7 +13,7 @@ from heapq import nsmallest
 from controller.features.graph.traversal import MAX_VERTICES
 from controller.fleet.edges import DeclaredEdges, declaring_domain
 from controller.fleet.facts import Facts, authority_in, domains_of, state_of
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.vertices import (
     CONTROLLERS,
@@ -82,7 +82,9 @@ class Surroundings:
             return self.node(vertex) is not None
         if collection == CONTROLLERS:
             return vertex_id in self._served
-        domain_exists = vertex_id in self._authority.records and is_known(self._facts, vertex_id)
+        domain_exists = vertex_id in self._authority.records and is_known_domain(
+            self._facts, vertex_id
+        )
         if collection == TRUST_DOMAINS:
             return domain_exists and bool(self._authority.records[vertex_id].controller)
         return domain_exists
@@ -203,7 +205,7 @@ class Surroundings:
                 yield node_at
 
     def _domains_below(self, domain: str) -> list[str]:
-        return sorted(d for d in self._children.get(domain, ()) if is_known(self._facts, d))
+        return sorted(d for d in self._children.get(domain, ()) if is_known_domain(self._facts, d))
 
     def relay_of(self, node_at: NodeAt) -> str:
         """Returns the id of the relay through which a node was last connected; empty if none was used."""

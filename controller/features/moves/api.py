@@ -22,7 +22,7 @@ from controller.features.moves.progress import absent_nodes, move_message
 from controller.features.moves.slices import over_nodes
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.children import successor_id_conflict_reason
 from controller.replica.node_rules import NEW_ID_HINT, current_freshness
@@ -215,7 +215,7 @@ class MoveMethods(Part):
         """Returns the nearest domain that contains both parents. Raises `NotFound` and `InvalidField`."""
         table, sees = self._state.authority, self._replica.authorizer.sees(caller)
         for domain in (move.source, move.parent):
-            if not (is_known(self._state, domain) and sees(domain)):
+            if not (is_known_domain(self._state, domain) and sees(domain)):
                 raise NotFound(
                     f"domain {domain} is not known here, or you may not read it; a move needs a controller above both "
                     "parents, and the role domain-admin there",

@@ -11,8 +11,8 @@ from controller.fleet.commands.messages import delivery_key, get_delivery_state
 from controller.fleet.facts import Facts, exists, some_of
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.rollouts.runs import runs_in
-from controller.fleet.trust import trust_along
-from controller.fleet.twin.domain import is_known
+from controller.fleet.trust import trust_on_path
+from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import (
     ACTUAL_STATE,
     COMMAND,
@@ -42,7 +42,7 @@ def blockers(
 ) -> Iterator[str]:
     """Yields why a domain cannot move now. `ancestor` contains both parents; `reader` is the coordinator's domain."""
     table = state.authority
-    if below := [each for each in table.children_of(source) if is_known(state, each)]:
+    if below := [each for each in table.children_of(source) if is_known_domain(state, each)]:
         yield (
             f"{source} has the domains {some_of(below, MAX_NAMED)} below it, which cannot change their parent: move "
             "their sites first, or place their nodes elsewhere and delete them"
@@ -77,7 +77,7 @@ def arrivals(state: FederationState, domain: str) -> Iterator[str]:
 
 def rotations(state: FederationState, domain: str) -> Iterator[str]:
     """Yields a blocker for each authority that is being replaced, at or above a domain."""
-    for trust in trust_along(state, domain):
+    for trust in trust_on_path(state, domain):
         if trust.is_rotating:
             yield f"the authority of {trust.fact.domain} is being replaced: finish that rotation"
 

@@ -11,7 +11,7 @@ from controller.fleet.twin.component_views import (
     fill_target_versions,
     reported_versions,
 )
-from controller.fleet.twin.connectivity import fill_present_mode
+from controller.fleet.twin.connectivity import fill_current_mode
 from controller.fleet.twin.field_masks import keep_masked
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
@@ -76,4 +76,4 @@ def fill_basic(
             set_time(link.last_seen_time, summary.last_seen_ms)
         if summary.return_ms != NEVER:
             set_time(link.return_time, summary.return_ms)
-        fill_present_mode(node, freshness)
+        fill_current_mode(node, freshness)

@@ -11,7 +11,7 @@ import numpy as np
 
 from controller.auth.authorizer import DomainVisibility
 from controller.fleet.edges import declaring_domain
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.vertices import NODES, id_of
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Mask
@@ -60,7 +60,7 @@ async def members_of(replica: Replica, clusters: Iterable[str], sees: DomainVisi
             if edge.start.startswith(f"{NODES}/"):
                 if (row := columns.ids.row_of(member)) is not None:
                     members.rows.append(row)
-            elif sees(member) and is_known(replica.state, member):
+            elif sees(member) and is_known_domain(replica.state, member):
                 added = set(replica.nodes.tree.subtree(member)) - members.whole
                 members.whole |= added
                 waiting += added

@@ -13,7 +13,7 @@ from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revocation.nodes import build_node_revocation, certificate_owner
 from controller.fleet.revocation.targets import identity_subject
-from controller.fleet.supply.hardware import hardware_of
+from controller.fleet.supply.hardware import effective_hardware
 from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import NodeAt
 from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
@@ -52,7 +52,7 @@ class NodeLifecycle(Part):
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
             inventory = INVENTORY.read(proposal, domain, subject) or INVENTORY.message()
-            hardware = hardware_of(spec, inventory)
+            hardware = effective_hardware(spec, inventory)
             attested = ATTESTATION.read(proposal, domain, subject)
             transition_request = TransitionRequest(
                 transition,

@@ -32,7 +32,7 @@ from controller.fleet.lifecycle.stages import (
 from controller.fleet.revisions.history import keys_of as policy_keys
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
-from controller.fleet.trust_score import fill_trust, trust_with
+from controller.fleet.trust_score import build_trust_message, fill_trust
 from controller.fleet.twin.compliance import Compliance
 from controller.fleet.twin.component_views import (
     fill_target_versions,
@@ -373,7 +373,7 @@ class _NodePage:
                 if self.is_basic:
                     keep_basic(node)
                 else:
-                    node.trust.MergeFrom(trust_with(doubts[number]))
+                    node.trust.MergeFrom(build_trust_message(doubts[number]))
                     node.trust.key_storage = summary.key_storage  # type: ignore[assignment]
             else:
                 continue

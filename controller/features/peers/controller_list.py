@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from controller.auth.authorizer import MAX_ID_LENGTH
 from controller.auth.caller import Caller
 from controller.features.domains.lag_history import Lag
-from controller.fleet.twin.domain import is_known, tree_sort_key
+from controller.fleet.twin.domain import is_known_domain, tree_sort_key
 from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
@@ -61,7 +61,7 @@ class ControllerList(Part):
         records = {
             domain: record
             for domain, record in state.authority.records.items()
-            if sees(domain) and is_known(state, domain)
+            if sees(domain) and is_known_domain(state, domain)
         }
         decided_domains = defaultdict(list)
         for domain in sorted(records, key=lambda domain: tree_sort_key(state, domain)):

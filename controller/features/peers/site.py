@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.auth.authorizer import DomainVisibility
 from controller.fleet.facts import set_time
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.sync.autonomy import is_bound
@@ -19,7 +19,7 @@ def site_of(replica: Replica, sees: DomainVisibility) -> controller_pb2.GetSiteR
     tops = sorted(
         each
         for each in seen
-        if table.records[each].parent not in seen and is_known(replica.state, each)
+        if table.records[each].parent not in seen and is_known_domain(replica.state, each)
     )
     nearest = min(tops, key=lambda each: not table.is_within(each, own), default="")
     site = controller_pb2.GetSiteResponse(

@@ -14,7 +14,7 @@ from controller.fleet.desired.effective import (
     sort_by_precedence,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.config_files import labels_of
+from controller.fleet.supply.config_files import get_node_labels
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
@@ -69,7 +69,9 @@ def preview(
         along = with_policy(state, along, policy)
     supply_policy = AdmissionPolicy(facts, 0)
     effective = effective_state(facts, domain, subject, along, supply_policy)
-    reply = policy_pb2.PreviewNodeResponse(labels=labels_of(NODE_SPEC.read(facts, domain, subject)))
+    reply = policy_pb2.PreviewNodeResponse(
+        labels=get_node_labels(NODE_SPEC.read(facts, domain, subject))
+    )
     actual = ACTUAL_STATE.read(state, domain, subject) or node_pb2.ActualState()
     running = {each.name: each.version for each in actual.components}
     for name, part in sorted(effective.desired.components.items()):

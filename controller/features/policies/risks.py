@@ -12,7 +12,7 @@ from controller.fleet.assignment.guard import render
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.documents import Keys, changed_paths, value_at
-from controller.fleet.supply.applications import why_impossible
+from controller.fleet.supply.applications import find_application_blocker
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.versions import is_downgrade
 
@@ -56,7 +56,9 @@ class NodeUpdate:
             spec = self._after.components[name]
             if name in self.ignored:
                 yield f"{name} is not installed, and no updater is declared for it"
-            elif spec.updater and (reason := why_impossible(report.actual, name, spec.updater)):
+            elif spec.updater and (
+                reason := find_application_blocker(report.actual, name, spec.updater)
+            ):
                 yield f"{name} will not be updated: {reason}"
         for each in self.components:
             state = report.state_of(each.name)

@@ -14,8 +14,8 @@ from controller.fleet.desired.release_review import (
     resolve_releases,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import content_for
-from controller.fleet.supply.releases import measured_release
+from controller.fleet.supply.platforms import select_content
+from controller.fleet.supply.releases import find_release_by_digest
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.v1 import artifact_pb2, plan_pb2, policy_pb2, release_pb2
 
@@ -32,7 +32,7 @@ def release_changes(
             continue
         old = new = platform = None
         if state.digest:
-            had = measured_release(supply_policy, domain, component, state.digest, running)
+            had = find_release_by_digest(supply_policy, domain, component, state.digest, running)
             if had is not None and had.content is not None:
                 platform = had.content.platform if had.spec.platforms else None
                 old = ReviewedRelease.of(domain, had.artifact, _only_for(platform, had.spec))
@@ -46,7 +46,7 @@ def _only_for(
     platform: release_pb2.Platform | None, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactSpec:
     """Returns a spec without the contents that no node of a platform gets."""
-    if platform is None or not platform.architecture or content_for(spec, platform) is None:
+    if platform is None or not platform.architecture or select_content(spec, platform) is None:
         return spec
     narrowed = artifact_pb2.ArtifactSpec()
     narrowed.CopyFrom(spec)

@@ -23,7 +23,7 @@ from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.rollouts.runs import Run, run_of, runs_in
-from controller.fleet.supply.platforms import payloads_of
+from controller.fleet.supply.platforms import required_payloads
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.session_states import SessionState
@@ -238,7 +238,7 @@ class ContentAhead:
 @lru_cache(256)
 def _digests_in(content: bytes) -> tuple[str, ...]:
     parts = action_pb2.ResolvedConfig.FromString(content).components.values()
-    return tuple(digest for part in parts for digest in payloads_of(part.release.content))
+    return tuple(digest for part in parts for digest in required_payloads(part.release.content))
 
 
 def _versions_for(node: AssignedNode, rollout: Rollout) -> dict[str, str]:

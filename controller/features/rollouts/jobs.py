@@ -14,7 +14,7 @@ from controller.fleet.facts import Facts, set_time
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, job_of
-from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
 from controller.readmodel.filter import rollout_filter
@@ -81,7 +81,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             override_domain=topmost if spec.override_constraints else None,
         )
         if spec.strategy.needs_approval or (
-            names_software(spec.action) and approval_domains(state, domain)
+            specifies_software(spec.action) and approval_domains(state, domain)
         ):
             blockers.append("the job requires another user's approval")
         warnings = [

@@ -29,8 +29,8 @@ from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery
 from controller.fleet.desired.change_rules import check_levels
 from controller.fleet.rollouts.strategy import budget_of
-from controller.fleet.supply.installed import Installed
-from controller.fleet.twin.domain import is_known
+from controller.fleet.supply.installed import InstalledComponent
+from controller.fleet.twin.domain import is_known_domain
 from controller.readmodel.column_types import NEVER
 from controller.replica.node_rules import current_freshness
 from controller.rpc.paging import parse_page
@@ -59,7 +59,9 @@ class RolloutReports(Part):
         status = await required_status(self._replica, request.name)
         if not status.HasField("strategy"):
             return reply
-        subtree = [each for each in state.authority.subtree_of(run.domain) if is_known(state, each)]
+        subtree = [
+            each for each in state.authority.subtree_of(run.domain) if is_known_domain(state, each)
+        ]
         if run.is_owner:
             unknown = freshness.why_unknown(subtree)
             if silent := record_of(state, run, run.owner).silent_domains:
@@ -160,7 +162,7 @@ class _Domain(NamedTuple):
         is_relevant = rollout.is_aborted and record.revision == rollout.revision
         return record.sample_failure if is_relevant else ""
 
-    def installed(self) -> list[tuple[Installed, ...]]:
+    def installed(self) -> list[tuple[InstalledComponent, ...]]:
         """Returns the distinct sets of components that the selected nodes have reported."""
         snapshot, rows = self.selection.snapshot, self.selection.rows
         reporting = rows[snapshot.column("report_ms", rows) != NEVER]

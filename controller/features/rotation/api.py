@@ -23,7 +23,13 @@ from controller.features.rotation.status import request_of, status_of
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts, optional_ms, some_of
-from controller.fleet.trust import DomainTrust, audit_record, chain_above, trust_key, trust_of
+from controller.fleet.trust import (
+    DomainTrust,
+    audit_record,
+    read_domain_trust,
+    resolve_issuer_chain,
+    trust_key,
+)
 from controller.fleet.twin.fields import check_id
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
@@ -118,12 +124,12 @@ class RotationService(Part):
             with _as_invalid("certificate"):
                 certificate = parse_der(request.certificate)
                 known = self._credentials().authorities
-                chain = (certificate, *chain_above(facts, certificate, known))
+                chain = (certificate, *resolve_issuer_chain(facts, certificate, known))
                 self._check_authority(trust, chain, self._credentials().roots, "certificate")
                 requested = request_of(facts, trust)
                 if requested and requested_key(requested) != certificate.public_key():
                     raise InvalidField("certificate", "is not for the key that the controller made")
-            above = trust_of(facts, identity_of(chain[1]).domain)
+            above = read_domain_trust(facts, identity_of(chain[1]).domain)
             if above is not None and above.is_withdrawn(chain[1]):
                 raise InvalidField("certificate", "is signed by an authority that is withdrawn")
             return phases.signed(trust, certificate), ""
@@ -248,7 +254,7 @@ class RotationService(Part):
 
     def _trust(self, facts: Facts, domain: str) -> DomainTrust:
         """Returns a domain's fact. The root's controller begins a missing one of its own from its chain."""
-        trust = trust_of(facts, domain)
+        trust = read_domain_trust(facts, domain)
         if trust is None and domain == self._own_domain:
             own = [to_der(each) for each in self._credentials().authorities[:-1][:1]]
             trust = DomainTrust.of(CertificateAuthority(domain=domain, certificates=own))

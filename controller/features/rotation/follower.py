@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.fleet.trust import chain_above, has_rotated, root_fact
+from controller.fleet.trust import has_rotated, read_root_trust, resolve_issuer_chain
 from controller.replica.replica import Replica
 from souverix.trust.durable_files import make_private_directory
 from souverix.trust.errors import TrustError
@@ -47,8 +47,8 @@ class TrustFollower:
         state, domain = self._replica.state, self._replica.config.controller.domain
         if not has_rotated(state, domain):
             return current
-        root = root_fact(state, domain)
-        chain = chain_above(state, current.leaf, current.authorities)
+        root = read_root_trust(state, domain)
+        chain = resolve_issuer_chain(state, current.leaf, current.authorities)
         return rechained(current, root.roots if root else current.roots, chain[:-1])
 
     def _write(self, current: Credentials, wanted: Credentials) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from cryptography import x509
 
 from controller.fleet.facts import timestamp
-from controller.fleet.trust import MAX_AUTHORITIES, MAX_WITHDRAWN, DomainTrust
+from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.state_machine import Transition, Transitions
@@ -155,7 +155,7 @@ def _begun(
             f"a rotation of {domain} runs already; finish it or roll it back: souverixctl get rotation {domain}"
         )
     fact = deepcopy(trust.fact)
-    fact.certificates[:] = map(to_der, trust.certificates[: MAX_AUTHORITIES - 1])
+    fact.certificates[:] = map(to_der, trust.certificates[: MAX_CAS - 1])
     fact.rotation.CopyFrom(
         rotation_pb2.RotationState(
             id=rotation_id,

@@ -22,11 +22,11 @@ from controller.fleet.revocation.targets import CertificateRef
 from controller.fleet.trust import (
     DomainTrust,
     audit_record,
-    chain_above,
     has_rotated,
-    trust_along,
+    read_domain_trust,
+    resolve_issuer_chain,
     trust_key,
-    trust_of,
+    trust_on_path,
 )
 from controller.pki.issuing import Issuer
 from controller.pki.key_placement import find_leftover_key_file, is_in_token, move_to_token
@@ -153,7 +153,7 @@ class RotationReconciler(Reconciler[str]):
 
     async def _hold_authority(self, issuer: Issuer) -> None:
         """Makes the key of the next authority, puts the right one to use, and deletes withdrawn keys."""
-        trust, spares = trust_of(self.state, self._domain), self._spares()
+        trust, spares = read_domain_trust(self.state, self._domain), self._spares()
         if trust is None:
             return
         current = issuer.authority()
@@ -180,7 +180,10 @@ class RotationReconciler(Reconciler[str]):
         """Returns the first published authority whose key is here; None if there is none, or it has no root yet."""
         for certificate in trust.certificates:
             if (key := self._key_of(certificate, current)) is not None:
-                chain = (certificate, *chain_above(self.state, certificate, current.certificates))
+                chain = (
+                    certificate,
+                    *resolve_issuer_chain(self.state, certificate, current.certificates),
+                )
                 return Authority(key, chain) if identity_of(chain[-1]).is_root else None
         return None
 
@@ -198,7 +201,10 @@ class RotationReconciler(Reconciler[str]):
 
     async def _sign_child(self, issuer: Issuer, domain: str) -> ReconcileResult:
         """Signs a child's new authority, and signs its present ones again if the own authority has another key."""
-        trust, own = trust_of(self.state, domain), trust_of(self.state, self._domain)
+        trust, own = (
+            read_domain_trust(self.state, domain),
+            read_domain_trust(self.state, self._domain),
+        )
         authority = issuer.authority()
         if trust is None or not trust.certificates or self.replica.is_recovering:
             return None
@@ -232,7 +238,7 @@ class RotationReconciler(Reconciler[str]):
         return revoked is not None or trust.is_withdrawn(certificate)
 
     def _publish(self, proposal: Proposal, before: DomainTrust, fact: CertificateAuthority) -> None:
-        present = trust_of(proposal, fact.domain)
+        present = read_domain_trust(proposal, fact.domain)
         if present is not None and present.fact == before.fact:
             proposal.write(*trust_key(fact.domain), fact, principal=self.principal)
             write_audit(
@@ -248,7 +254,7 @@ class RotationReconciler(Reconciler[str]):
         if not self._search.people.is_complete:
             return SEARCH_INTERVAL_S
         key = report_key(self._domain)
-        along = [trust for trust in trust_along(self.state, self._domain) if trust.rotation.id]
+        along = [trust for trust in trust_on_path(self.state, self._domain) if trust.rotation.id]
         report, reported = TrustReport(), key.read(self.state)
         for trust in along:
             rotation = trust.rotation

@@ -6,7 +6,7 @@ from functools import partial
 
 from controller.features.rotation import phases
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.trust import DomainTrust, audit_record, trust_key, trust_of
+from controller.fleet.trust import DomainTrust, audit_record, read_domain_trust, trust_key
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.state.moves import is_before_cutoff
@@ -30,7 +30,7 @@ class TheftsAfterMoves(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        before = trust_of(self.state, key)
+        before = read_domain_trust(self.state, key)
         for move in led_moves(self.state):
             has_kept_key = move.successor == key and Phase(move.phase) in COPYING_PHASES
             if has_kept_key and before and (theft := self._undeclared(move, before)):
@@ -47,7 +47,7 @@ class TheftsAfterMoves(Reconciler[str]):
         return None
 
     def _declare(self, proposal: Proposal, before: DomainTrust, theft: tuple[str, int]) -> None:
-        present = trust_of(proposal, before.fact.domain)
+        present = read_domain_trust(proposal, before.fact.domain)
         if present is not None and present.fact == before.fact:
             rotation_id, stolen_ms = theft
             fact = phases.started(before, rotation_id, proposal.wall_ms, stolen_ms)

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from controller.auth.caller import Caller
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.installed import WORST_FIRST, Installed, verdict_on
+from controller.fleet.supply.installed import WORST_FIRST, InstalledComponent, verify_component
 from controller.readmodel.columns import NodeColumns
 from controller.rpc.paging import parse_page
 from controller.rpc.scopes import Scope
@@ -72,12 +72,12 @@ def _findings(
 
 
 def _worst(
-    supply_policy: AdmissionPolicy, domain: str, components: Sequence[Installed]
+    supply_policy: AdmissionPolicy, domain: str, components: Sequence[InstalledComponent]
 ) -> artifact_pb2.UnverifiedNode:
     """Describes the first component with the worst verdict. Without components, there is no verdict."""
     if not components:
         return artifact_pb2.UnverifiedNode()
-    verdicts = ((each, *verdict_on(supply_policy, domain, each)) for each in components)
+    verdicts = ((each, *verify_component(supply_policy, domain, each)) for each in components)
     installed, verdict, reason = min(verdicts, key=lambda each: WORST_FIRST.index(each[1]))
     coverage = supply_policy.coverage(domain, installed.version, installed.component)
     return artifact_pb2.UnverifiedNode(

@@ -27,9 +27,9 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
-from controller.fleet.supply.content_rights import digests_in
+from controller.fleet.supply.content_rights import referenced_digests
 from controller.fleet.supply.missing_content import missing_content
-from controller.fleet.supply.release_index import Claim, ReleaseIndex
+from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
@@ -78,7 +78,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
         """Adds the verdict, the missing content, and why the artifact is held back."""
         domain, spec = resource.domain, resource.spec
-        claim = Claim(domain, spec.component, spec.version, spec.digest)
+        claim = VersionClaim(domain, spec.component, spec.version, spec.digest)
         resource.held_back = self._index_of(facts).why_held_back(claim)
         resource.missing_content.extend(missing_content(facts, domain, subject))
         verdict = recorded_verdict(facts, domain, subject, resource.spec)
@@ -104,7 +104,9 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Declares an artifact, and verifies it."""
-        await self._grant_to_domain(request, caller, request.domain, digests_in(request.spec))
+        await self._grant_to_domain(
+            request, caller, request.domain, referenced_digests(request.spec)
+        )
         return await self._verified(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
@@ -113,7 +115,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         existing = ARTIFACT.read(self._state, domain, subject)
         if existing is not None:
             # Somebody else may have named the digests that stay. Changing a label must not give their content away.
-            new_digests = digests_in(request.artifact.spec) - digests_in(existing)
+            new_digests = referenced_digests(request.artifact.spec) - referenced_digests(existing)
             await self._grant_to_domain(request, caller, domain, new_digests)
         return await self._verified(await super().update(request, caller))
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from controller.fleet.facts import exists
-from controller.fleet.supply.content_rights import blobs_in, digests_in
+from controller.fleet.supply.content_rights import referenced_blobs, referenced_digests
 from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import BlobStore, chunk_digests
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -63,7 +63,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         records = [write.body() for write in own] or [ArtifactContent()]
         was_stored = {digest for record in records for digest in record.stored_digests}
         was_missing = {digest for record in records for digest in record.missing_digests}
-        expected = (was_stored | was_missing) & digests_in(spec)
+        expected = (was_stored | was_missing) & referenced_digests(spec)
 
         is_copying = incomplete_reason(self._payloads.additions, self._blobs.additions)
         stored = await self._stored(domain, spec, expected)
@@ -84,10 +84,10 @@ class ContentTracker(Reconciler[tuple[str, str]]):
 
     async def _stored(self, domain: str, spec: ArtifactSpec, expected: set[str]) -> set[str]:
         """Returns the digests of an artifact's uploads that this replica can serve to the artifact's domain."""
-        blobs = {blob.digest: blob for blob in blobs_in(spec)}
+        blobs = {blob.digest: blob for blob in referenced_blobs(spec)}
         readers = self.state.authority.subtree_of(domain)
         stored = set()
-        for digest in digests_in(spec):
+        for digest in referenced_digests(spec):
             if digest in blobs:
                 # Only the master-of-record needs blobs, for verification. Other controllers hold copies.
                 is_tracked = self.decides(domain) or digest in expected

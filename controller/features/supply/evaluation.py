@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from controller.fleet.supply.platforms import contents_of, name_of, sbom_for
-from controller.fleet.supply.trust import Signer, Trust
+from controller.fleet.supply.platforms import format_platform, release_contents, select_sbom
+from controller.fleet.supply.trust import Signer, SupplyTrust
 from controller.fleet.supply.verification import SummaryKey
 from souverix.trust.evidence.envelopes import (
     Statement,
@@ -28,7 +28,7 @@ class Proved:
 class Subject(NamedTuple):
     """What a statement can be about: the whole release, or its content for one platform."""
 
-    #: The contents that it stands for, as positions in `contents_of`.
+    #: The contents that it stands for, as positions in `release_contents`.
     positions: Sequence[int]
     sbom: observation_pb2.BlobRef
     #: Empty: it is the whole release.
@@ -40,7 +40,7 @@ class Evaluation:
     """The state of one evaluation."""
 
     spec: artifact_pb2.ArtifactSpec
-    trust: Trust
+    trust: SupplyTrust
     #: The artifact's SBOMs and large envelopes that are stored here, by digest.
     blobs: Mapping[str, bytes]
     now_ms: int
@@ -86,21 +86,24 @@ class Evaluation:
 
     def _add(self, position: int, subject: Subject, proved: Proved) -> None:
         requirements, before = proved.requirements, self.proved.get(position, Proved())
-        if not proved.is_summary and self.sbom_of(contents_of(self.spec)[position]) != subject.sbom:
+        if (
+            not proved.is_summary
+            and self.sbom_of(release_contents(self.spec)[position]) != subject.sbom
+        ):
             requirements -= {artifact_pb2.REQUIREMENT_SBOM}
         level = max(before.level, proved.level)
         self.proved[position] = Proved(before.requirements | requirements, level)
 
     def sbom_of(self, content: release_pb2.PlatformContent) -> observation_pb2.BlobRef:
         """Returns the SBOM that holds for a content. It is empty if there is none."""
-        return sbom_for(self.spec, content)
+        return select_sbom(self.spec, content)
 
     def subjects_of(self, statement: Statement) -> list[Subject]:
         """Returns the whole release if a statement names it, and otherwise the contents that it names."""
         if self.digest in statement.subjects:
             return [self.whole]
         return [
-            Subject([position], self.sbom_of(content), name_of(content.platform))
+            Subject([position], self.sbom_of(content), format_platform(content.platform))
             for position, content in enumerate(self.spec.platforms)
             if content.digest.partition(":")[2] in statement.subjects
         ]
@@ -108,7 +111,7 @@ class Evaluation:
     @property
     def whole(self) -> Subject:
         """The whole release."""
-        contents = contents_of(self.spec)
+        contents = release_contents(self.spec)
         is_single = contents[0].digest == self.spec.digest
         return Subject(
             range(len(contents)), self.sbom_of(contents[0]) if is_single else self.spec.sbom

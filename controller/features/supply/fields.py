@@ -10,7 +10,7 @@ from controller.features.supply.sboms.purls import MAX_PURL_BYTES, read_purl
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
-from controller.fleet.supply.content_rights import blobs_in
+from controller.fleet.supply.content_rights import referenced_blobs
 from controller.fleet.supply.trust import BadAnchor, read_signer
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
 from controller.rpc.blobs import check_digest
@@ -99,7 +99,7 @@ def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
             "out what no policy asks for",
             field="spec.envelopes",
         )
-    size = sum(blob.size_bytes for blob in blobs_in(spec))
+    size = sum(blob.size_bytes for blob in referenced_blobs(spec))
     if size > MAX_BLOBS_BYTES:
         raise InvalidField(
             "spec", f"names blobs of {size} bytes; at most {MAX_BLOBS_BYTES} are allowed"

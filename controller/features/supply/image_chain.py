@@ -9,7 +9,7 @@ import asyncio
 from contextlib import aclosing
 from typing import Final
 
-from controller.fleet.supply.platforms import name_of, payloads_of
+from controller.fleet.supply.platforms import format_platform, required_payloads
 from controller.replica.replica import Replica
 from controller.sync.content.kept_payloads import KeptPayloads
 from controller.sync.content.payload_rights import PayloadRights
@@ -40,7 +40,7 @@ class ImageChains:
         for number, content in enumerate(spec.platforms):
             if not content.image_id:
                 continue
-            evidence, platform = f"platforms[{number}]", name_of(content.platform)
+            evidence, platform = f"platforms[{number}]", format_platform(content.platform)
             try:
                 async with asyncio.timeout(READ_TIMEOUT_S):
                     digests = {spec.digest, content.digest, content.image_id}
@@ -74,7 +74,7 @@ def _mismatch(
     digest: str, content: release_pb2.PlatformContent, documents: dict[str, bytes]
 ) -> str:
     """Returns how a content differs from the image that a digest names; empty if it does not."""
-    other = f"{digest} names another content for {name_of(content.platform)}"
+    other = f"{digest} names another content for {format_platform(content.platform)}"
     try:
         image = oci.image_for(digest, content.platform.architecture, documents.__getitem__)
     except KeyError:
@@ -82,4 +82,8 @@ def _mismatch(
     except oci.InvalidImage as error:
         return str(error)
     named = (image.manifest.digest, image.id, {blob.digest for blob in image.blobs})
-    return "" if named == (content.digest, content.image_id, set(payloads_of(content))) else other
+    return (
+        ""
+        if named == (content.digest, content.image_id, set(required_payloads(content)))
+        else other
+    )

@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from controller.fleet.supply.platforms import name_of, payloads_of, platform_list_of
+from controller.fleet.supply.platforms import (
+    build_platform_list,
+    format_platform,
+    required_payloads,
+)
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_text
 from controller.rpc.blobs import check_digest
 from federation.errors import InvalidField
@@ -27,7 +31,7 @@ def check_platforms(spec: artifact_pb2.ArtifactSpec) -> None:
     """Raises `InvalidWrite`, which names the field."""
     if len(spec.platforms) > MAX_PLATFORMS:
         raise InvalidField("spec.platforms", f"holds more than {MAX_PLATFORMS} platforms")
-    names = [name_of(content.platform) for content in spec.platforms]
+    names = [format_platform(content.platform) for content in spec.platforms]
     for number, content in enumerate(spec.platforms):
         field = f"spec.platforms[{number}]"
         _check_content(content, field)
@@ -35,9 +39,9 @@ def check_platforms(spec: artifact_pb2.ArtifactSpec) -> None:
             raise InvalidField(f"{field}.platform", f"is {names[number]} a second time")
         if bool(content.image_id) != bool(spec.platforms[0].image_id):
             raise InvalidField(f"{field}.image_id", "is set for all platforms, or for none")
-        if content.image_id and spec.digest not in payloads_of(content):
+        if content.image_id and spec.digest not in required_payloads(content):
             raise InvalidField(f"{field}.payloads", "lacks the artifact's digest")
-    listed = platform_list_of(spec)
+    listed = build_platform_list(spec)
     if listed and spec.digest != (digest := sha256_digest(listed.encode())):
         raise InvalidField("spec.digest", f"is not that of the list of its platforms, {digest}")
 

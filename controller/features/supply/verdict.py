@@ -23,7 +23,7 @@ from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, re
 from controller.features.supply.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.features.supply.signatures import Signed, signers_of
 from controller.features.supply.summaries import SUMMARY_TYPE, read_summary
-from controller.fleet.supply.trust import Signer, Trust
+from controller.fleet.supply.trust import Signer, SupplyTrust
 from controller.fleet.supply.verification import SummaryKey, Verification
 from souverix.formatting import enum_name
 from souverix.trust.documents import sha256_digest
@@ -57,7 +57,7 @@ _SBOM: Final = artifact_pb2.REQUIREMENT_SBOM
 
 def verify_artifact(
     spec: artifact_pb2.ArtifactSpec,
-    trust: Trust,
+    trust: SupplyTrust,
     blobs: Mapping[str, bytes] | None,
     now_ms: int,
     summary_keys: Sequence[SummaryKey] = (),

@@ -19,18 +19,18 @@ from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import Facts, exists
 from controller.fleet.supply.admission_policy import (
     VERSION_NOT_PROVED,
+    build_verdict,
+    collect_summary_trust,
     is_same_verdict,
     is_stale,
     policy_name,
     recorded_verdict,
     spec_digest,
-    trust_above,
-    verdict_of,
-    why_version_is_unsigned,
+    unsigned_version_reason,
 )
-from controller.fleet.supply.content_rights import blobs_in, may_have
+from controller.fleet.supply.content_rights import can_access_content, referenced_blobs
 from controller.fleet.supply.release_index import ReleaseIndex
-from controller.fleet.supply.trust import trust_of
+from controller.fleet.supply.trust import load_supply_trust
 from controller.fleet.supply.verification import Verification
 from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -116,17 +116,17 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     ) -> artifact_pb2.ArtifactVerdict:
         """Returns the unsigned verdict by the trust settings of `domain`, or of `of_domain`, which is below it."""
         trust_domain = of_domain or domain
-        trust = trust_of(self.state, trust_domain)
+        trust = load_supply_trust(self.state, trust_domain)
         blobs = {
             blob.digest: document
-            for blob in blobs_in(spec)
+            for blob in referenced_blobs(spec)
             if (document := await self._document(domain, blob)) is not None
         }
-        above = trust_above(self.state, trust_domain)
+        above = collect_summary_trust(self.state, trust_domain)
         verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *above)
         if verification.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             verification = await self._tied_to_release(verification, domain, spec)
-        return verdict_of(verification, spec, trust.digest, self.me, now_ms)
+        return build_verdict(verification, spec, trust.digest, self.me, now_ms)
 
     async def _tied_to_release(
         self, verified: Verification, domain: str, spec: artifact_pb2.ArtifactSpec
@@ -141,7 +141,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             return verified
         finding = partial(artifact_pb2.Finding, evidence="policy")
         index = ReleaseIndex(self.state)
-        if reason := why_version_is_unsigned(index, domain, spec, verified.fulfilled):
+        if reason := unsigned_version_reason(index, domain, spec, verified.fulfilled):
             return verified.with_finding(
                 finding(reason="VERSION_NOT_SIGNED", message=reason), unverifiable
             )
@@ -178,7 +178,9 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         table, own = self.state.authority, self.replica.config.controller.domain
         if not table.is_within(own, domain):
             owners = await self._blobs.owners.uploaded.of(reference.digest)
-            if not may_have(self.state, own, table.subtree_of(domain), reference.digest, owners):
+            if not can_access_content(
+                self.state, own, table.subtree_of(domain), reference.digest, owners
+            ):
                 return None
         with contextlib.suppress(BlobStoreError):
             return await self._blobs.assemble(chunk_digests(reference), reference.size_bytes)

@@ -38,8 +38,8 @@ from controller.fleet.drift_waivers import UPDATER_FIELD
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.applications import why_impossible
-from controller.fleet.supply.installed import Match, compare_content, installed_in
+from controller.fleet.supply.applications import find_application_blocker
+from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import Standing, Standings, StepComponent
 from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
@@ -239,11 +239,11 @@ class AssignedNode:
         """Returns whether the node reports a component as expected, and with the content of its release."""
         if not self.report.has([expected]):
             return False
-        installed = installed_in(self.report.state_of(expected.name))
+        installed = to_installed_component(self.report.state_of(expected.name))
         if not (expected.version and installed.digest):
             return True
         content = compare_content(self.assignments.supply_policy, self.domain, installed)
-        return content.match is not Match.OTHER
+        return content.match is not ContentMatch.OTHER
 
     def differing(self, policy: str, revision: str) -> set[str]:
         """Returns the components that would be delivered with a different spec under another revision."""
@@ -310,7 +310,7 @@ class AssignedNode:
         for field, contributions in after.contributions.items():
             source, _, updater, _ = contributions[-1]
             if (field.name, source) == (UPDATER_FIELD, policy) and (
-                reason := why_impossible(self.report.actual, field.component, updater)
+                reason := find_application_blocker(self.report.actual, field.component, updater)
             ):
                 return reason
         return describe_exposed_purge(before, after, {policy}).replace(self.subject, OVERRIDE)

@@ -31,8 +31,8 @@ from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import names_software, why_not_admitted
-from controller.fleet.supply.platforms import platform_of
+from controller.fleet.supply.admitted_content import admission_rejection_reason, specifies_software
+from controller.fleet.supply.platforms import read_node_platform
 from controller.fleet.supply.releases import NodeRelease, release_message
 from federation.errors import InvalidWrite
 from federation.events.aspects import LIFECYCLE
@@ -102,7 +102,7 @@ class DesiredStates:
             apply.is_desired_state = True
             return action_pb2.ResolvedAction(apply_config=apply)
         resolved = _copy_client_fields(action)
-        if names_software(action):
+        if specifies_software(action):
             self._add_releases(resolved.apply_config, domain, f"nodes/{node}")
         return resolved
 
@@ -131,7 +131,7 @@ class DesiredStates:
         apply = self._resolve(assigned, names, steps)
         # A release has both a digest and a refusal only if it has no content for the node's platform.
         is_unfit = any(e.release.digest and e.release.rejection for e in apply.components.values())
-        if is_unfit and not platform_of(self._facts, domain, assigned.subject).architecture:
+        if is_unfit and not read_node_platform(self._facts, domain, assigned.subject).architecture:
             return MaintainedState(_NOTHING, awaits_report=True)
         # The guard reads the report, so its verdict can change with the next one.
         is_guarded = not names.isdisjoint(assigned.rendered.guarded)
@@ -165,9 +165,9 @@ class DesiredStates:
 
     def admits(self, domain: str, action: command_pb2.Action) -> bool:
         """Returns whether the versions and payloads in an action may be sent to a domain's nodes."""
-        if not names_software(action):
+        if not specifies_software(action):
             return True
-        return not why_not_admitted(self._supply_policy, domain, action.apply_config)
+        return not admission_rejection_reason(self._supply_policy, domain, action.apply_config)
 
     def planned_updates(
         self, domain: str, node: str, apply: action_pb2.ResolvedConfig
@@ -265,7 +265,7 @@ class DesiredStates:
         upcoming = self.upcoming(domain, node.subject.partition("/")[2], versions)
         if upcoming and self._check_change(node, now_ms, obeys_windows=False).reasons:
             return waiting
-        is_known = upcoming or platform_of(self._facts, domain, node.subject).architecture
+        is_known = upcoming or read_node_platform(self._facts, domain, node.subject).architecture
         return waiting._replace(upcoming=upcoming, awaits_report=not is_known)
 
     def _resolve(

@@ -9,11 +9,11 @@ from controller.fleet.drift_waivers import VERSION_FIELD
 from controller.fleet.rollouts.jobs import job_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
-    content_for,
-    name_of,
-    platform_of,
+    format_platform,
+    read_node_platform,
+    select_content,
 )
-from controller.fleet.supply.releases import NodeRelease, release_of
+from controller.fleet.supply.releases import NodeRelease, build_node_release
 from souverix.v1 import artifact_pb2, release_pb2
 
 
@@ -43,14 +43,18 @@ def resolved_release(
     if not artifacts:
         return None
     has_platforms = bool(artifacts[0].write.body().platforms)
-    platform = platform_of(facts, domain, subject) if has_platforms else release_pb2.Platform()
+    platform = (
+        read_node_platform(facts, domain, subject) if has_platforms else release_pb2.Platform()
+    )
     for artifact in artifacts:
-        if (content := content_for(artifact.write.body(), platform)) is not None:
-            return release_of(supply_policy, domain, artifact, content)
-    release = release_of(supply_policy, domain, artifacts[0], None)
-    offered = ", ".join(name_of(content.platform) for content in release.spec.platforms)
+        if (content := select_content(artifact.write.body(), platform)) is not None:
+            return build_node_release(supply_policy, domain, artifact, content)
+    release = build_node_release(supply_policy, domain, artifacts[0], None)
+    offered = ", ".join(format_platform(content.platform) for content in release.spec.platforms)
     own = (
-        f"is {name_of(platform)}" if platform.architecture else "has not reported its architecture"
+        f"is {format_platform(platform)}"
+        if platform.architecture
+        else "has not reported its architecture"
     )
     return release._replace(rejection=f"{release.artifact} is for {offered}, and this node {own}")
 

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
 from controller.fleet.domain_rules import domain_requiring_hardware_keys, path_to
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, state_of
-from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import (
     DOMAIN_SPEC,
     ENDORSEMENT_KEY,
@@ -81,7 +81,11 @@ def iter_listings(facts: Facts, fingerprint: str) -> Iterator[TpmListing]:
     subject = entry_subject(fingerprint)
     for domain in domains_of(facts, subject):
         entry = read_key_entry(facts, domain, subject)
-        if entry is not None and entry.fingerprint == fingerprint and is_known(facts, domain):
+        if (
+            entry is not None
+            and entry.fingerprint == fingerprint
+            and is_known_domain(facts, domain)
+        ):
             yield TpmListing(domain, entry.node, entry_node_spec(entry))
 
 
@@ -120,7 +124,7 @@ def admits_tpms(facts: Facts, own_domain: str) -> bool:
     return any(_manufacturers(facts, own_domain)) or any(
         exists(facts, domain, subject)
         for domain in authority_in(facts).subtree_of(own_domain)
-        if enrolling_domain(facts, domain) == own_domain and is_known(facts, domain)
+        if enrolling_domain(facts, domain) == own_domain and is_known_domain(facts, domain)
         for subject in state_of(facts).subjects_of(domain, ENTRIES)
     )
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import Facts, resource_name, timestamp
-from controller.fleet.trust import was_exposed
+from controller.fleet.trust import was_compromised_at
 from federation.events.aspects import JOIN_TOKEN
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
@@ -155,7 +155,7 @@ def authenticate_token(
             f"wrong token type: the token is for a {kind}; it has not been consumed",
             domain=own_domain,
         )
-    if was_exposed(facts, own_domain, record.create_time.ToMilliseconds()):
+    if was_compromised_at(facts, own_domain, record.create_time.ToMilliseconds()):
         raise EnrollmentRejected(
             "JOIN_TOKEN_REVOKED",
             "the token was created while a CA was compromised; request a new token after the CA "

@@ -13,7 +13,7 @@ from controller.fleet.revocation.targets import (
     fingerprint_subject,
     identity_subject,
 )
-from controller.fleet.trust import chain_above, trust_of
+from controller.fleet.trust import read_domain_trust, resolve_issuer_chain
 from federation.events.aspects import AGENT_KEY, NODE_SPEC, REVOCATION
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -117,7 +117,7 @@ def is_node_revoked(
 def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
     """Returns whether a CA, as identified by `node_certificate_issuer`, is withdrawn, revoked, or chains to a revoked CA."""
     domain, _, key_hash_hex = issuer.partition("/")
-    trust, key_hash = trust_of(facts, domain), bytes.fromhex(key_hash_hex)
+    trust, key_hash = read_domain_trust(facts, domain), bytes.fromhex(key_hash_hex)
     if trust is None:
         return False
     ca_certificate = next(
@@ -127,7 +127,9 @@ def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
     if ca_certificate is None or key_hash in trust.withdrawn:
         return key_hash in trust.withdrawn
     try:
-        chain = list(certificate_refs((ca_certificate, *chain_above(facts, ca_certificate, ()))))
+        chain = list(
+            certificate_refs((ca_certificate, *resolve_issuer_chain(facts, ca_certificate, ())))
+        )
     except CertificateRefused:
         return True
     return any(read_revocation(facts, *key) for certificate in chain for key in certificate.keys)

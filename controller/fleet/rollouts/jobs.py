@@ -13,7 +13,7 @@ from controller.fleet.desired.change_rules import (
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts, exists
 from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
-from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.supply.admitted_content import specifies_software
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride
@@ -77,7 +77,7 @@ def why_unapproved(facts: Facts, job: Job, domain: str) -> str:
     """Returns why a job needs approval before it runs in a domain, or an empty string."""
     if job.marks.approval is not None:
         return ""
-    if names_software(job.spec.action) and (requiring := find_approval_domain(facts, domain)):
+    if specifies_software(job.spec.action) and (requiring := find_approval_domain(facts, domain)):
         return f"another user must approve the job, as domains/{requiring} requires"
     return "another user must approve the job" if job.spec.strategy.needs_approval else ""
 

@@ -1,1 +1,1 @@
-"""The supply chain: SBOMs, signatures, trust policies, and the verification of artifacts. Does no I/O."""
+"""Supply chain logic: SBOMs, signatures, trust policies and artifact verification. Performs no I/O."""

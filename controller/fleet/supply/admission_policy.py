@@ -1,7 +1,7 @@
-"""The admission policy: a version may govern nodes only if a verified artifact covers it.
+"""The admission policy, which allows a version to be deployed only if it has a verified artifact.
 
-The check needs only facts: an artifact of the domain or of a domain above, its verdict, and the trust policy that the
-verdict was made under. So every controller can check it within a decision, without any link.
+The check reads only replicated state: an artifact in the domain or an ancestor, the artifact's verdict, and the trust
+policy behind that verdict. Any controller can therefore evaluate it synchronously, even while disconnected.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.supply.platforms import contents_of, installed_digest
+from controller.fleet.supply.platforms import installed_digest, release_contents
 from controller.fleet.supply.release_index import DeclaredArtifact, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
@@ -22,9 +22,10 @@ from federation.state.state import FederationState
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
-#: What verdicts and twins say of a verified release whose evidence names only its digest.
+#: The note shown in verdicts and twins for a verified release whose signatures cover only its digest.
 VERSION_NOT_PROVED: Final = (
-    "only its content is signed, not its version; REQUIREMENT_VERSION in the policy demands both"
+    "the signature covers the content but not the version; add REQUIREMENT_VERSION to the supply "
+    "policy to require both"
 )
 
 
@@ -34,14 +35,16 @@ def policy_name(domain: str) -> str:
 
 
 def spec_digest(spec: artifact_pb2.ArtifactSpec) -> str:
-    """Returns the digest that identifies the spec a verdict is about."""
+    """Returns the digest that ties a verdict to the artifact spec that was verified."""
     return sha256_digest(spec.SerializeToString(deterministic=True))
 
 
 def recorded_verdict(
     facts: Facts, domain: str, subject: str, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactVerdict | None:
-    """Returns the verdict about this spec of an artifact, even an outdated one, or None if there is none."""
+    """Returns an artifact's stored verdict, even if it is stale, provided that it was issued for `spec`. Otherwise
+    returns None.
+    """
     verdict: artifact_pb2.ArtifactVerdict | None = ARTIFACT_VERDICT.read(facts, domain, subject)
     if verdict is None or verdict.spec_digest != spec_digest(spec):
         return None
@@ -51,20 +54,31 @@ def recorded_verdict(
 def is_stale(
     facts: Facts, domain: str, verdict: artifact_pb2.ArtifactVerdict, now_ms: int, digest: str = ""
 ) -> bool:
-    """Returns whether a verdict is outdated. `digest` is the domain's trust digest, if it is already known."""
+    """Returns whether a verdict has expired or the trust policy has changed since it was issued.
+
+    `digest` is the domain's current trust digest, and is computed if omitted.
+    """
     if verdict.HasField("expire_time") and now_ms >= verdict.expire_time.ToMilliseconds():
         return True
     return verdict.trust_digest != (digest or trust_digest(effective_policy(facts, domain)))
 
 
-def verdict_of(
+def build_verdict(
     verification: Verification,
     spec: artifact_pb2.ArtifactSpec,
     digest: str,
     verifier: str,
     now_ms: int,
 ) -> artifact_pb2.ArtifactVerdict:
-    """Returns the unsigned verdict of a controller. `digest` is the trust digest that it rests on."""
+    """Builds an unsigned verdict from a verification result.
+
+    Args:
+        verification: The result of verifying the artifact.
+        spec: The artifact spec that was verified.
+        digest: The digest of the trust policy that was applied.
+        verifier: The controller that verified the artifact.
+        now_ms: The verification time, in milliseconds since the epoch.
+    """
     verdict = artifact_pb2.ArtifactVerdict(
         state=verification.state,  # type: ignore[arg-type]
         findings=verification.findings,
@@ -80,20 +94,24 @@ def verdict_of(
     return verdict
 
 
-def is_same_verdict(one: artifact_pb2.ArtifactVerdict, other: artifact_pb2.ArtifactVerdict) -> bool:
-    """Returns whether two verdicts are equal, apart from the time, the verifier and the signature."""
+def is_same_verdict(
+    left: artifact_pb2.ArtifactVerdict, right: artifact_pb2.ArtifactVerdict
+) -> bool:
+    """Returns whether two verdicts are equal, ignoring their time, verifier and signature."""
     first, second = artifact_pb2.ArtifactVerdict(), artifact_pb2.ArtifactVerdict()
-    for verdict, into in ((one, first), (other, second)):
-        into.CopyFrom(verdict)
+    for verdict, stripped in ((left, first), (right, second)):
+        stripped.CopyFrom(verdict)
         for name in ("verify_time", "verifier", "summary"):
-            into.ClearField(name)
+            stripped.ClearField(name)
     return first == second
 
 
-def trust_above(state: FederationState, domain: str) -> tuple[list[SummaryKey], dict[str, str]]:
-    """Returns the controllers' keys and the policies' trust digests of a domain and of all domains above it.
+def collect_summary_trust(
+    state: FederationState, domain: str
+) -> tuple[list[SummaryKey], dict[str, str]]:
+    """Returns the controller keys and supply policy trust digests of a domain and its ancestors.
 
-    Replaced keys are included, so that a rotation does not invalidate earlier summaries. Revoked keys are not.
+    Rotated keys are included so that earlier verification summaries stay valid. Revoked keys are excluded.
     """
     path = state.authority.path_of(domain) or (domain,)
     policies = {
@@ -110,27 +128,27 @@ def trust_above(state: FederationState, domain: str) -> tuple[list[SummaryKey], 
 
 
 class Coverage(NamedTuple):
-    """The verification state of one version of a component in a domain."""
+    """The verification status of a component version in a domain."""
 
-    #: Resource name of the artifact that covers the version. Empty: there is none.
+    #: The resource name of the version's artifact, or empty if there is no artifact.
     artifact: str
-    #: A `VerificationState`. Unspecified if there is no artifact, or if its verdict is outdated.
+    #: A `VerificationState`. Unspecified if there is no artifact or no current verdict.
     state: int
-    #: A sentence for users.
+    #: A human-readable explanation.
     message: str
 
     @property
     def is_verified(self) -> bool:
-        """Returns whether nodes may run the version where the policy is enforced."""
+        """Whether the version is verified, which allows it to run where the supply policy is enforced."""
         return self.state == artifact_pb2.VERIFICATION_STATE_VERIFIED
 
 
-#: An artifact that covers a version, with its state in a domain and its verdict.
+#: A version's verification status in a domain, with the artifact's spec and verdict.
 CoveringArtifact = tuple[Coverage, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict]
 
 
 class AdmissionPolicy:
-    """The admission policy by the present facts. It caches them, so use one instance for one decision or pass."""
+    """Evaluates the admission policy. Results are cached, so create a new instance for each decision or pass."""
 
     def __init__(self, facts: Facts, now_ms: int) -> None:
         self.facts = facts
@@ -140,37 +158,44 @@ class AdmissionPolicy:
         self._ranked: dict[tuple[str, str, str], list[tuple[Coverage, DeclaredArtifact]]] = {}
 
     def mode(self, domain: str) -> int:
-        """Returns the enforcement mode of a domain, a `EnforcementMode`."""
+        """Returns a domain's effective `EnforcementMode`."""
         return self._policy(domain).enforcement
 
     def admits(self, domain: str, version: str, component: str) -> bool:
-        """Returns whether a version of a component may govern nodes of a domain."""
+        """Returns whether a component version may be deployed in a domain."""
         if not version or self.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
             return True
         return self.coverage(domain, version, component).is_verified
 
     def coverage(self, domain: str, version: str, component: str) -> Coverage:
-        """Returns the state of a version, whatever the enforcement mode. Of its release's artifacts the best counts."""
+        """Returns the verification status of a version's best artifact, regardless of the enforcement mode."""
         ranked = self._best_first(domain, version, component)
         return (
-            ranked[0][0] if ranked else Coverage("", 0, f"no artifact stands for version {version}")
+            ranked[0][0]
+            if ranked
+            else Coverage("", 0, f"no artifact is registered for version {version}")
         )
 
     def artifact(
         self, domain: str, version: str, component: str, measured: str = ""
     ) -> CoveringArtifact | None:
-        """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none.
+        """Returns the artifact for a version, with its status and verdict, or None if there is no artifact.
 
-        Products share version numbers. So if the component is not known, the version must name it. The artifacts of
-        one image may have different platforms: one that has the digest `measured` comes first.
+        Args:
+            domain: The domain in which to resolve the version.
+            version: The version, either as "1.4.7" or as "COMPONENT-1.4.7".
+            component: The component name. If empty, `version` must include the name, because components share version
+                numbers.
+            measured: The digest that a node measured. Artifacts for the same image can list different platforms, and an
+                artifact that contains this digest is preferred.
         """
         ranked = self._best_first(domain, version, component)
         if measured and len(ranked) > 1:
             ranked = [
-                (coverage, each)
-                for coverage, each in ranked
-                if each.claim.digest == ranked[0][1].claim.digest
-                and measured in map(installed_digest, contents_of(each.write.body()))
+                (coverage, candidate)
+                for coverage, candidate in ranked
+                if candidate.claim.digest == ranked[0][1].claim.digest
+                and measured in map(installed_digest, release_contents(candidate.write.body()))
             ] or ranked
         for coverage, artifact in ranked[:1]:
             if component or version != artifact.claim.version:
@@ -181,34 +206,39 @@ class AdmissionPolicy:
     def release_artifacts(
         self, domain: str, version: str, component: str
     ) -> list[DeclaredArtifact]:
-        """Returns the artifacts of the one release that a version names in a domain, the topmost first."""
+        """Returns all artifacts of the release that a version resolves to in a domain, from the root down."""
         ranked = self._best_first(domain, version, component)
         artifacts = self.index.artifacts(domain, version, component)
-        return [each for each in artifacts if each.claim.digest == ranked[0][1].claim.digest]
+        return [
+            artifact for artifact in artifacts if artifact.claim.digest == ranked[0][1].claim.digest
+        ]
 
     def verified_digests(self, domain: str, version: str, component: str) -> set[str]:
-        """Returns the digests of the releases that are verified as a version in a domain."""
+        """Returns the digests of a version's verified releases in a domain."""
         ranked = self._best_first(domain, version, component)
         return {artifact.claim.digest for coverage, artifact in ranked if coverage.is_verified}
 
     def digests(self, domain: str, version: str, component: str) -> set[str]:
-        """Returns the digests of the releases that a version names in a domain, verified or not."""
-        return {each.claim.digest for each in self.index.artifacts(domain, version, component)}
+        """Returns the digests of all of a version's releases in a domain, verified or not."""
+        return {
+            artifact.claim.digest for artifact in self.index.artifacts(domain, version, component)
+        }
 
     def firmware(
         self, domain: str, version: str, model: str
     ) -> tuple[str, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict] | None:
-        """Returns name, spec and verdict of the firmware for a version on a hardware model, or None. The verdict is
-        empty if it does not count in this domain.
+        """Returns the name, spec and verdict of the firmware artifact for a version and hardware model, or None.
+
+        The verdict is empty unless the artifact is verified in `domain`.
         """
         for coverage, artifact in self._best_first(domain, version, model):
             if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
                 verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
-                counted = verdict if verdict and coverage.is_verified else None
+                valid_verdict = verdict if verdict and coverage.is_verified else None
                 return (
                     artifact.name,
                     artifact.write.body(),
-                    counted or artifact_pb2.ArtifactVerdict(),
+                    valid_verdict or artifact_pb2.ArtifactVerdict(),
                 )
         return None
 
@@ -219,9 +249,12 @@ class AdmissionPolicy:
         if key not in self._ranked:
             firmware = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
             self._ranked[key] = sorted(
-                ((self.evaluate(domain, each), each) for each in self.index.artifacts(*key)),
-                # Software goes before firmware that has the same version.
-                key=lambda each: (each[1].kind == firmware, not each[0].is_verified, each[1].name),
+                (
+                    (self.evaluate(domain, artifact), artifact)
+                    for artifact in self.index.artifacts(*key)
+                ),
+                # Prefer software over firmware with the same version.
+                key=lambda pair: (pair[1].kind == firmware, not pair[0].is_verified, pair[1].name),
             )
         return self._ranked[key]
 
@@ -232,13 +265,19 @@ class AdmissionPolicy:
         return supply_policy_spec
 
     def evaluate(self, domain: str, artifact: DeclaredArtifact) -> Coverage:
-        """Returns the state, in `domain`, of an artifact that belongs to this domain or to one above it."""
+        """Returns an artifact's verification status in `domain`. The artifact must belong to `domain` or an
+        ancestor.
+        """
         name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.body()
         verdict = recorded_verdict(self.facts, owner, artifact.subject, spec)
         if verdict is None:
-            return Coverage(name, 0, f"{name} was not judged yet")
+            return Coverage(name, 0, f"{name} has not been verified yet")
         if is_stale(self.facts, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
-            return Coverage(name, 0, f"{name} is to be judged anew: its domain's trust has changed")
+            return Coverage(
+                name,
+                0,
+                f"{name} must be verified again because its verdict expired or its domain's trust policy changed",
+            )
         state = artifact_pb2.VerificationState.Name(verdict.state)
         state_name = state.removeprefix("VERIFICATION_STATE_")
         if verdict.state != artifact_pb2.VERIFICATION_STATE_VERIFIED:
@@ -247,23 +286,32 @@ class AdmissionPolicy:
         missing = set(policy.requirements) - set(verdict.fulfilled)
         if missing or verdict.slsa_build_level < policy.min_slsa_build_level:
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
-            return Coverage(name, unverifiable, f"{name} is not VERIFIED by the policy of {domain}")
-        if reason := why_version_is_unsigned(self.index, owner, spec, verdict.fulfilled):
+            return Coverage(
+                name, unverifiable, f"{name} is not VERIFIED under the supply policy of {domain}"
+            )
+        if reason := unsigned_version_reason(self.index, owner, spec, verdict.fulfilled):
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
             return Coverage(name, unverifiable, f"{name} is not VERIFIED: {reason}")
         return Coverage(name, verdict.state, f"{name} is {state_name}")
 
 
-def why_version_is_unsigned(
+def unsigned_version_reason(
     index: ReleaseIndex, domain: str, spec: artifact_pb2.ArtifactSpec, fulfilled: Iterable[int]
 ) -> str:
-    """Returns why the evidence of an artifact does not count for its version, for people; empty if it does.
+    """Explains why an artifact's signatures are not valid for its version, or returns an empty string if they are.
 
-    A signature that names only the digest counts for the first version that had this digest.
+    A signature that covers only a digest is valid only for the first version registered with that digest.
+
+    Args:
+        index: The release index in which to look for earlier versions.
+        domain: The artifact's domain.
+        spec: The artifact's spec.
+        fulfilled: The `Requirement` values that the artifact's evidence satisfies.
     """
     if artifact_pb2.REQUIREMENT_VERSION in fulfilled:
         return ""
-    earlier = index.earlier_version(domain, spec)
-    return earlier and (
-        f"content of it is version {earlier} already, and no signer says that it is version {spec.version} too"
+    earlier_version = index.earlier_version(domain, spec)
+    return earlier_version and (
+        f"its content is already registered as version {earlier_version}, and no signature certifies it as "
+        f"version {spec.version}"
     )

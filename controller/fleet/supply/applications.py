@@ -1,4 +1,4 @@
-"""What a node's report says about the components that declarations add and remove (decision 153)."""
+"""Interprets node reports about applications, which are components that the desired state can add and remove."""
 
 from __future__ import annotations
 
@@ -7,33 +7,38 @@ from souverix.v1 import drift_pb2, node_pb2
 
 
 def reported_updater(actual: node_pb2.ActualState, name: str) -> str:
-    """Returns the updater of an application, "removed" or "purged". Empty: it is none, or that is not known."""
-    for each in actual.components:
-        if each.name == name:
-            return each.updater
+    """Returns an application's reported updater, which can also be "removed" or "purged".
+
+    Returns an empty string if the component is not an application or its status is unknown.
+    """
+    for component in actual.components:
+        if component.name == name:
+            return component.updater
     return PURGED if actual.HasField("applications") else ""
 
 
-def why_impossible(actual: node_pb2.ActualState, name: str, updater: str) -> str:
-    """Returns why a node cannot add or remove a component, for people; empty if nothing is known against it."""
+def find_application_blocker(actual: node_pb2.ActualState, name: str, updater: str) -> str:
+    """Returns why a node cannot add or remove a component, or an empty string if there is no known blocker."""
     if not actual.HasField("applications"):
         return ""
-    if any(each.name == name and not each.is_application for each in actual.components):
-        return f"{name} is declared in the node's own settings"
+    if any(
+        component.name == name and not component.is_application for component in actual.components
+    ):
+        return f"{name} is declared in the node's local configuration file"
     if updater not in (*REMOVALS, *actual.applications.updaters):
-        return f"the node's owner has not allowed the updater {updater} in [applications]"
+        return f"updater {updater} is not allowed in the [applications] section of the node's configuration"
     if updater not in REMOVALS and reported_updater(actual, name) not in ("", updater, *REMOVALS):
-        return "it is installed by another updater: remove it first"
-    others = sum(
+        return "the application was installed by a different updater; remove it first"
+    other_application_count = sum(
         e.is_application and e.name != name and e.updater != PURGED for e in actual.components
     )
-    if others >= MAX_APPLICATIONS and updater not in REMOVALS:
-        return f"the node has {MAX_APPLICATIONS} applications: purge one"
+    if other_application_count >= MAX_APPLICATIONS and updater not in REMOVALS:
+        return f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an application first"
     return ""
 
 
-def last_reason(component: node_pb2.ComponentState) -> str:
-    """Returns what a node says about the last update of an application; empty if nothing."""
+def last_update_reason(component: node_pb2.ComponentState) -> str:
+    """Returns the reason reported for an application's latest update, or an empty string."""
     return component.updates[0].reason if component.is_application and component.updates else ""
 
 
@@ -42,12 +47,15 @@ def compare_updater(
     component: node_pb2.ComponentState,
     drift: drift_pb2.ComponentDrift,
 ) -> bool:
-    """Completes a drift that has the desired updater. If all is well, it gets no severity. False: unknown."""
-    found = reported_updater(actual, component.name)
-    if is_as_declared(drift.desired, found):
+    """Compares a component's reported updater with `drift.desired`, and fills in `drift` if they differ.
+
+    Returns False if the report does not contain enough information to compare them.
+    """
+    actual_updater = reported_updater(actual, component.name)
+    if is_as_declared(drift.desired, actual_updater):
         return True
-    blocker = why_impossible(actual, component.name, drift.desired)
-    drift.actual = "" if found == PURGED else found
-    drift.blocker = blocker or last_reason(component)
+    blocker = find_application_blocker(actual, component.name, drift.desired)
+    drift.actual = "" if actual_updater == PURGED else actual_updater
+    drift.blocker = blocker or last_update_reason(component)
     drift.severity = drift_pb2.DRIFT_SEVERITY_HIGH
-    return bool(found or blocker)
+    return bool(actual_updater or blocker)

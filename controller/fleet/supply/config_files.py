@@ -1,4 +1,6 @@
-"""Which components have templates, which labels a node gets for them, and how its files differ (decision 151)."""
+"""Templated configuration files: sends nodes the labels that templates need, and detects drift in the
+rendered files.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +21,23 @@ from souverix.v1 import drift_pb2, node_pb2
 #: The last part of the drift field "components.NAME.files".
 FILES_FIELD: Final = "files"
 
-#: The impact of files that were filled with labels that the node has no longer.
+#: The drift impact for files that were rendered with outdated node labels.
 OTHER_LABELS: Final = "other_labels"
 
 
 def has_templates(configuration: Struct) -> bool:
-    """Tells whether a configuration gives the template of a file."""
+    """Returns whether a configuration contains any file template."""
     files = configuration.fields.get(FILES_KEY)
     return files is not None and any(
-        each.HasField("string_value") for each in files.struct_value.fields.values()
+        value.HasField("string_value") for value in files.struct_value.fields.values()
     )
 
 
 def add_labels(facts: Facts, domain: str, subject: str, apply: action_pb2.ResolvedConfig) -> None:
-    """Gives a change the node's labels, if a template may read them. Any archive may have one."""
+    """Adds the node's labels to `apply` if a template might need them.
+
+    Any archive payload is assumed to contain templates, because its content is not inspected.
+    """
     if not apply.ByteSize():
         return
     if not any(
@@ -40,19 +45,23 @@ def add_labels(facts: Facts, domain: str, subject: str, apply: action_pb2.Resolv
         for part in apply.components.values()
     ):
         actual = ACTUAL_STATE.read(facts, domain, subject)
-        if actual is None or not any(each.HasField("files") for each in actual.components):
+        if actual is None or not any(
+            component.HasField("files") for component in actual.components
+        ):
             return
     apply.labels.SetInParent()
-    apply.labels.values.update(labels_of(NODE_SPEC.read(facts, domain, subject)))
+    apply.labels.values.update(get_node_labels(NODE_SPEC.read(facts, domain, subject)))
 
 
-def labels_of(spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:
-    """Returns the labels of a node."""
+def get_node_labels(spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:
+    """Returns a node's labels, or an empty mapping if it has no spec."""
     return spec.labels if spec is not None else {}
 
 
-def difference_of(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) -> tuple[str, str]:
-    """Returns the impact of a difference, and the paths or labels that differ; both empty if there is none."""
+def describe_file_drift(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) -> tuple[str, str]:
+    """Returns the drift impact and the paths or labels that differ, or two empty strings if the files are up
+    to date.
+    """
     if files.changed_paths:
         return "changed", ", ".join(files.changed_paths)
     differing = labels_among(files.label_names, labels).items() ^ dict(files.labels).items()
@@ -67,8 +76,8 @@ def file_drifts(
     desired: node_pb2.DesiredState,
     actual: node_pb2.ActualState,
 ) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
-    """Yields each declared component whose files differ, after its name."""
-    labels = labels_of(NODE_SPEC.read(supply_policy.facts, domain, subject))
+    """Yields (component name, drift) for each component in `desired` whose rendered files in `actual` have drifted."""
+    labels = get_node_labels(NODE_SPEC.read(supply_policy.facts, domain, subject))
     for state in actual.components:
         if (spec := desired.components.get(state.name)) is not None:
             drift = compare_files(supply_policy, domain, spec, state, labels)
@@ -83,26 +92,31 @@ def compare_files(
     state: node_pb2.ComponentState,
     labels: Mapping[str, str],
 ) -> drift_pb2.ComponentDrift | None:
-    """Compares a component's files on a node with `labels`. Correct files have no impact. None: it needs no files."""
+    """Checks a component's rendered files against its templates and the node's current `labels`.
+
+    Returns None if the component has no templates. The result has an empty impact if the files are up to date.
+    """
     if not (spec.target_version or spec.HasField("configuration")):
         return None
     if state.HasField("files"):
-        impact, found = difference_of(state.files, labels)
-    elif (state.config_hash and has_templates(spec.configuration)) or _in_release(
+        impact, actual_text = describe_file_drift(state.files, labels)
+    elif (state.config_hash and has_templates(spec.configuration)) or _release_has_templates(
         supply_policy, domain, state.name, state.version
     ):
-        impact, found = "not_filled", "no files"
+        impact, actual_text = "not_filled", "no files"
     else:
         return None
     return drift_pb2.ComponentDrift(
         field=format_path((COMPONENTS_FIELD, state.name, FILES_FIELD)),
-        desired="its templates",
-        actual=found,
+        desired="rendered templates",
+        actual=actual_text,
         impact=impact,
         severity=drift_pb2.DRIFT_SEVERITY_MEDIUM,
     )
 
 
-def _in_release(supply_policy: AdmissionPolicy, domain: str, component: str, version: str) -> bool:
+def _release_has_templates(
+    supply_policy: AdmissionPolicy, domain: str, component: str, version: str
+) -> bool:
     artifact = supply_policy.artifact(domain, version, component) if version else None
     return artifact is not None and artifact[1].has_templates

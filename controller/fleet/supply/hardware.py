@@ -1,7 +1,7 @@
-"""Compares the hardware that a node reports with the registered one.
+"""Compares a node's reported hardware with its registered hardware.
 
-A value that is not registered is compared with the first one that the node has reported. So a change is also noticed
-for a node that joined with a token.
+A field with no registered value is compared with the first value that the node reported, so changes are also detected
+on nodes that joined with a token.
 """
 
 from __future__ import annotations
@@ -10,20 +10,23 @@ from typing import Final
 
 from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
-#: What a host can tell of itself.
+#: The hardware fields that a host can report.
 REPORTED_FIELDS: Final = ("serial", "manufacturer", "model")
 
-#: Characters of a value that are kept and compared. Firmware has far fewer, and each later inventory repeats them.
+#: Values are truncated to this length, because every later inventory repeats them. Real firmware values are much
+#: shorter.
 MAX_CHARACTERS: Final = 128
 
-#: Registered in place of a serial number, it says that the host tells none.
+#: The serial number to register for a host that does not report one.
 NO_SERIAL: Final = "none"
 
 
-def keep_first_hardware(
+def preserve_first_hardware(
     inventory: observation_pb2.Inventory, previous: observation_pb2.Inventory | None
 ) -> None:
-    """Sets `first_hardware` of a node's new inventory, whatever the node has written there."""
+    """Sets `first_hardware` in a new inventory to the first values ever reported, discarding any
+    node-supplied value.
+    """
     inventory.ClearField("first_hardware")
     for field in REPORTED_FIELDS:
         first = getattr(previous.first_hardware, field) if previous else ""
@@ -31,12 +34,12 @@ def keep_first_hardware(
             setattr(inventory.first_hardware, field, value[:MAX_CHARACTERS])
 
 
-def hardware_of(
+def effective_hardware(
     spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory
 ) -> supply_chain_pb2.HardwareIdentity:
-    """Returns the registered hardware, completed with the first values that the node reported.
+    """Returns the registered hardware, with missing fields taken from the node's first report.
 
-    Those values are ignored if another serial number is registered, because they describe a replaced machine.
+    The first report is ignored if a different serial number is registered, because it describes a replaced machine.
     """
     hardware, first = supply_chain_pb2.HardwareIdentity(), inventory.first_hardware
     if spec.hardware.serial in ("", NO_SERIAL, first.serial):
@@ -49,7 +52,7 @@ def hardware_of(
 def check_hardware(
     spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory
 ) -> supply_chain_pb2.HardwareCheck:
-    """Returns the result of the comparison. Only a serial number shows that it is the same machine."""
+    """Compares reported and expected hardware. Only a matching serial number confirms that the machine is the same."""
     check = supply_chain_pb2.HardwareCheck(state=supply_chain_pb2.HARDWARE_STATE_UNKNOWN)
     for field in REPORTED_FIELDS:
         reported = getattr(inventory.hardware, field)[:MAX_CHARACTERS]
@@ -68,6 +71,6 @@ def check_hardware(
 
 
 def has_serial_vanished(spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory) -> bool:
-    """Tells whether a node no longer reports a serial number, and nobody has accepted that."""
+    """Returns whether a node has stopped reporting its serial number without an operator acknowledging the change."""
     is_expected = bool(inventory.first_hardware.serial) and spec.hardware.serial != NO_SERIAL
     return is_expected and not inventory.hardware.serial

@@ -1,7 +1,6 @@
-"""What is installed on a node, compared with the releases of its versions (decision 137).
+"""Compares the software installed on a node with the registered releases.
 
-A version is only a text. So a component counts as verified only if the digest that the node has measured is that of a
-verified release.
+A version string proves nothing, so a component is only verified if its measured digest belongs to a verified release.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import Final, NamedTuple
 
 from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import contents_of, installed_digest
+from controller.fleet.supply.platforms import installed_digest, release_contents
 from souverix.v1 import node_pb2, release_pb2, supply_chain_pb2
 from souverix.v1.supply_chain_pb2 import (
     COMPONENT_VERDICT_UNKNOWN,
@@ -20,32 +19,32 @@ from souverix.v1.supply_chain_pb2 import (
     COMPONENT_VERDICT_VERIFIED,
 )
 
-#: Stands in place of the digest of a component whose files are damaged.
-DAMAGED: Final = "damaged"
+#: The placeholder digest for a component whose files are corrupt.
+CORRUPT_DIGEST: Final = "damaged"
 
-#: The verdict on a node is the first of these that one of its components has.
+#: Verdicts from worst to best. A node's verdict is the worst verdict among its components.
 WORST_FIRST: Final = (
     COMPONENT_VERDICT_UNVERIFIED,
     COMPONENT_VERDICT_UNKNOWN,
     COMPONENT_VERDICT_VERIFIED,
 )
 
-#: With this health, a component without a version may be installed all the same.
-_UNCLEAR: Final = (node_pb2.RUNTIME_HEALTH_UNKNOWN, node_pb2.RUNTIME_HEALTH_FAILED)
+#: With these health values, a component might be installed even though it reports no version.
+_INCONCLUSIVE_HEALTH: Final = (node_pb2.RUNTIME_HEALTH_UNKNOWN, node_pb2.RUNTIME_HEALTH_FAILED)
 
 
-class Installed(NamedTuple):
-    """What a node reports of one component."""
+class InstalledComponent(NamedTuple):
+    """A component as reported by a node."""
 
     component: str
-    #: Empty: the node cannot tell.
+    #: Empty if the node cannot determine the version.
     version: str
-    #: Measured, or `DAMAGED`. Empty: not known.
+    #: The measured digest, `CORRUPT_DIGEST`, or empty if unknown.
     digest: str = ""
 
 
-class Match(enum.Enum):
-    """How what was measured compares with the release of a version."""
+class ContentMatch(enum.Enum):
+    """Whether a measured digest matches the release registered for the version."""
 
     NO_RELEASE = enum.auto()
     UNKNOWN = enum.auto()
@@ -53,79 +52,98 @@ class Match(enum.Enum):
     OTHER = enum.auto()
 
 
-class Comparison(NamedTuple):
+class ContentComparison(NamedTuple):
     """The result of comparing one component."""
 
-    match: Match
-    #: Why it is not `SAME`, for people.
+    match: ContentMatch
+    #: A human-readable explanation, unless `match` is `SAME`.
     reason: str = ""
-    #: The content of the release that was measured. None unless it is `SAME`.
+    #: The release content that matched. None unless `match` is `SAME`.
     content: release_pb2.PlatformContent | None = None
 
 
-def installed_in(component: node_pb2.ComponentState) -> Installed:
-    """Returns what is installed of a reported component."""
-    digest = DAMAGED if component.damage else component.digest
-    return Installed(component.name, component.version, digest)
+def to_installed_component(component: node_pb2.ComponentState) -> InstalledComponent:
+    """Extracts the installed version and digest from a component's reported state."""
+    digest = CORRUPT_DIGEST if component.damage else component.digest
+    return InstalledComponent(component.name, component.version, digest)
 
 
-def installed_on(actual: node_pb2.ActualState) -> tuple[Installed, ...]:
-    """Returns the components in a report, except those of which nothing is installed."""
-    present = (each for each in actual.components if each.version or each.health in _UNCLEAR)
-    return tuple(map(installed_in, present))
+def list_installed_components(actual: node_pb2.ActualState) -> tuple[InstalledComponent, ...]:
+    """Returns the components in a report that are, or might be, installed."""
+    components = (
+        state
+        for state in actual.components
+        if state.version or state.health in _INCONCLUSIVE_HEALTH
+    )
+    return tuple(map(to_installed_component, components))
 
 
 def compare_content(
-    supply_policy: AdmissionPolicy, domain: str, installed: Installed
-) -> Comparison:
-    """Compares what was measured with the release of its version in a domain. Each of its platforms counts."""
+    supply_policy: AdmissionPolicy, domain: str, installed: InstalledComponent
+) -> ContentComparison:
+    """Compares a component's measured digest with its version's release. Content for any platform is a match."""
     component, version, digest = installed
-    if digest == DAMAGED:
-        return Comparison(Match.OTHER, "its files are damaged")
+    if digest == CORRUPT_DIGEST:
+        return ContentComparison(ContentMatch.OTHER, "the installed files are corrupt")
     artifact = supply_policy.artifact(domain, version, component, digest)
     if artifact is None:
-        return Comparison(Match.NO_RELEASE, "its version has no artifact")
+        return ContentComparison(
+            ContentMatch.NO_RELEASE, "no artifact is registered for the installed version"
+        )
     coverage, spec, _ = artifact
     if not digest:
-        return Comparison(Match.UNKNOWN, "the node does not measure its content")
-    for content in contents_of(spec):
+        return ContentComparison(
+            ContentMatch.UNKNOWN, "the node does not report a digest for the component"
+        )
+    for content in release_contents(spec):
         if installed_digest(content) == digest:
-            return Comparison(Match.SAME, content=content)
+            return ContentComparison(ContentMatch.SAME, content=content)
     if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE and not spec.platforms:
-        return Comparison(Match.UNKNOWN, f"{coverage.artifact} names no image id to compare with")
-    return Comparison(Match.OTHER, f"{digest} is not the content of {coverage.artifact}")
+        return ContentComparison(
+            ContentMatch.UNKNOWN, f"{coverage.artifact} has no image ID to compare against"
+        )
+    return ContentComparison(
+        ContentMatch.OTHER, f"the installed digest {digest} does not match {coverage.artifact}"
+    )
 
 
-def verdict_on(
-    supply_policy: AdmissionPolicy, domain: str, installed: Installed
+def verify_component(
+    supply_policy: AdmissionPolicy, domain: str, installed: InstalledComponent
 ) -> tuple[supply_chain_pb2.ComponentVerdict, str]:
-    """Returns whether a component is verified in a domain, and for people why not."""
+    """Returns a component's verdict in a domain, with an explanation unless it is verified."""
     if not installed.version:
-        return COMPONENT_VERDICT_UNKNOWN, "the node cannot tell what is installed"
+        return COMPONENT_VERDICT_UNKNOWN, "the node cannot determine the installed version"
     component, version, digest = installed
     artifact = supply_policy.artifact(domain, version, component, digest)
     coverage = artifact[0] if artifact else supply_policy.coverage(domain, version, component)
     if not coverage.is_verified:
         return COMPONENT_VERDICT_UNVERIFIED, coverage.message
     match, reason, _ = compare_content(supply_policy, domain, installed)
-    if match is Match.SAME:
+    if match is ContentMatch.SAME:
         return COMPONENT_VERDICT_VERIFIED, ""
     return (
-        COMPONENT_VERDICT_UNVERIFIED if match is Match.OTHER else COMPONENT_VERDICT_UNKNOWN,
+        COMPONENT_VERDICT_UNVERIFIED if match is ContentMatch.OTHER else COMPONENT_VERDICT_UNKNOWN,
         reason,
     )
 
 
-def has_other_content(
+def has_content_mismatch(
     facts: Facts, domain: str, actual: node_pb2.ActualState, versions: Mapping[str, str]
 ) -> bool:
-    """Tells whether a node has one of some versions, but damaged or with another content. They are by component."""
-    measured = [each for each in map(installed_in, actual.components) if each.digest]
+    """Returns whether any component reports its expected version but is corrupt or does not match that release.
+
+    `versions` maps component names to their expected versions.
+    """
+    measured = [
+        installed
+        for installed in map(to_installed_component, actual.components)
+        if installed.digest
+    ]
     if not measured:
         return False
     supply_policy = AdmissionPolicy(facts, 0)
     return any(
-        compare_content(supply_policy, domain, each).match is Match.OTHER
-        for each in measured
-        if each.version == versions.get(each.component)
+        compare_content(supply_policy, domain, installed).match is ContentMatch.OTHER
+        for installed in measured
+        if installed.version == versions.get(installed.component)
     )

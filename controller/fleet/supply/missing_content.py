@@ -1,8 +1,8 @@
-"""Tells which uploaded content of an artifact has been lost.
+"""Detects uploaded artifact content that has been lost.
 
-The log replicates an artifact's declaration, but not its files. A declaration alone does not say whether they were ever
-uploaded, so each controller records the uploads that it holds in an `ArtifactContent` fact. A controller replaces only
-its own value, and the values of several controllers stay concurrent.
+The log replicates an artifact's declaration but not its files, and the declaration does not show whether the files were
+ever uploaded. Each controller therefore lists the uploads that it stores in an `ArtifactContent` record. A controller
+replaces only its own value, so values from different controllers remain concurrent.
 """
 
 from __future__ import annotations
@@ -10,14 +10,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.fleet.facts import Facts, exists
-from controller.fleet.supply.content_rights import blobs_in, digests_in
+from controller.fleet.supply.content_rights import referenced_blobs, referenced_digests
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT
 from federation.events.identifiers import Key
 from souverix.v1.artifact_pb2 import MissingContent
 
 
 def missing_content(facts: Facts, domain: str, subject: str) -> list[MissingContent]:
-    """Returns the content of an artifact that one controller has lost and that no other holds as an upload."""
+    """Returns the artifact content that one controller has lost and that was not also uploaded to another
+    controller.
+    """
     lost_by: dict[str, str] = {}
     stored: set[str] = set()
     for write in facts.siblings(Key(domain, subject, ARTIFACT_CONTENT)):
@@ -27,10 +29,10 @@ def missing_content(facts: Facts, domain: str, subject: str) -> list[MissingCont
     spec = ARTIFACT.read(facts, domain, subject) if lost_by else None
     if spec is None or not exists(facts, domain, subject):
         return []
-    blobs = {blob.digest for blob in blobs_in(spec)}
+    blobs = {blob.digest for blob in referenced_blobs(spec)}
     return [
         MissingContent(digest=digest, controller=lost_by[digest], payload=digest not in blobs)
-        for digest in sorted(digests_in(spec).intersection(lost_by) - stored)
+        for digest in sorted(referenced_digests(spec).intersection(lost_by) - stored)
     ]
 
 
@@ -40,7 +42,7 @@ def describe_missing(domain: str, subject: str, missing: Sequence[MissingContent
     more = f" and {len(others)} more" if others else ""
     return (
         f"{first.controller} has lost content of artifact {_scoped_id(domain, subject)} "
-        f"({first.digest}{more}); upload it there again"
+        f"({first.digest}{more}); upload it to that controller again"
     )
 
 

@@ -1,11 +1,11 @@
-"""The successions of pins that the nodes of a domain are sent. Controllers only carry them."""
+"""Collects the pin successions to send to a domain's nodes. Controllers only forward these documents."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 
 from controller.fleet.facts import Facts
-from controller.fleet.supply.trust import MERGE_CACHE_SIZE, policy_events_along
+from controller.fleet.supply.trust import MERGE_CACHE_SIZE, policy_events_on_path
 from souverix.internal.v1 import event_pb2
 from souverix.trust.documents import message_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES
@@ -13,16 +13,18 @@ from souverix.trust.evidence.pins import MAX_SUCCESSIONS
 from souverix.v1.node_verification_pb2 import PinSuccessions
 
 
-def successions_along(facts: Facts, domain: str) -> tuple[PinSuccessions, bytes]:
-    """Returns the successions along a domain's path, and their digest. They are cached: do not change them."""
-    return _successions(policy_events_along(facts, domain))
+def collect_pin_successions(facts: Facts, domain: str) -> tuple[PinSuccessions, bytes]:
+    """Returns the pin successions of a domain and its ancestors, and their digest. Do not modify the cached result."""
+    return _merge_successions(policy_events_on_path(facts, domain))
 
 
 @lru_cache(MERGE_CACHE_SIZE)
-def _successions(events: tuple[bytes, ...]) -> tuple[PinSuccessions, bytes]:
-    """If there are too many, those of the domains above are kept: a domain cannot crowd them out."""
+def _merge_successions(events: tuple[bytes, ...]) -> tuple[PinSuccessions, bytes]:
+    """Merges the successions in policy events. At the limit, ancestors win, so a subdomain cannot crowd them out."""
     policies = (event_pb2.Event.FromString(event).supply_policy for event in events)
-    documents = dict.fromkeys(each for policy in policies for each in policy.pin_successions)
-    fitting = [each for each in documents if len(each) <= MAX_ENVELOPE_BYTES]
-    successions = PinSuccessions(documents=fitting[:MAX_SUCCESSIONS])
+    documents = dict.fromkeys(
+        document for policy in policies for document in policy.pin_successions
+    )
+    valid_documents = [document for document in documents if len(document) <= MAX_ENVELOPE_BYTES]
+    successions = PinSuccessions(documents=valid_documents[:MAX_SUCCESSIONS])
     return successions, message_digest(successions)

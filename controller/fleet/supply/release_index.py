@@ -1,7 +1,12 @@
-"""Which release a version names in a domain (decision 136).
+"""Resolves a version to a release within a domain.
 
-The first artifact of a version claims it for its digest. A claim is never replaced or deleted. Along a domain's path
-the topmost claim holds, and within a domain the first.
+The first artifact registered for a version claims that version for its digest. Claims are never replaced or deleted, so
+a version cannot silently change its content. The claim closest to the root wins, and within a domain the earliest claim
+wins.
+
+For example, during a partition the root registers app 2.0 with digest A, and a zone registers app 2.0 with digest B.
+After they sync, 2.0 resolves to A everywhere. The zone's declarations of 2.0 are blocked until its artifact is deleted,
+because their author may have meant B.
 """
 
 from __future__ import annotations
@@ -18,12 +23,12 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
-#: Size of the cache of decoded artifacts and claims, keyed by the event's bytes. About 300 bytes each.
+#: Size of the caches of decoded artifacts and claims, which are keyed by event bytes. An entry takes about 300 bytes.
 CACHE_SIZE: Final = 65_536
 
 
-class Claim(NamedTuple):
-    """A version of a component, and the digest that a domain has given it."""
+class VersionClaim(NamedTuple):
+    """A domain's binding of a component version to a digest."""
 
     domain: str
     component: str
@@ -31,17 +36,17 @@ class Claim(NamedTuple):
     digest: str
 
     def __str__(self) -> str:
-        """Returns a sentence for people."""
+        """Returns a human-readable description."""
         return (
             f"version {self.version} of {self.component} is {self.digest} in domain {self.domain}"
         )
 
 
 class DeclaredArtifact(NamedTuple):
-    """An artifact, also a deleted one."""
+    """An artifact, which may have been deleted."""
 
-    #: What it says of its version. It may have no recorded claim.
-    claim: Claim
+    #: The version and digest that the artifact declares. This claim is not necessarily recorded.
+    claim: VersionClaim
     subject: str
     write: Write[artifact_pb2.ArtifactSpec]
     kind: int
@@ -54,15 +59,17 @@ class DeclaredArtifact(NamedTuple):
 
 
 def claim_subject(component: str, version: str) -> str:
-    """Returns the subject under which a domain records its claim of a version."""
+    """Returns the subject under which a domain records its claim on a version."""
     digest = hashlib.sha256(f"{component}\0{version}".encode()).hexdigest()
     return f"releases/{digest[:40]}"
 
 
-def covers(release: artifact_pb2.ArtifactSpec | Claim, version: str, component: str) -> bool:
-    """Tells whether a release can be the content of a version, which is written "1.4.7" or "souverix-rempart-1.4.7".
+def matches_version(
+    release: artifact_pb2.ArtifactSpec | VersionClaim, version: str, component: str
+) -> bool:
+    """Returns whether a release matches a version written as "1.4.7" or "souverix-rempart-1.4.7".
 
-    An empty `component` stands for any.
+    An empty `component` matches any component.
     """
     if version == f"{release.component}-{release.version}":
         return True
@@ -70,154 +77,176 @@ def covers(release: artifact_pb2.ArtifactSpec | Claim, version: str, component: 
 
 
 class ReleaseIndex:
-    """The claims and artifacts by the present facts. It caches them, so use one instance for one decision or pass."""
+    """An index of version claims and artifacts. Results are cached, so create a new instance for each decision
+    or pass.
+    """
 
     def __init__(self, facts: Facts) -> None:
         self._facts = facts
-        self._claims: dict[str, dict[str, list[Claim]]] = {}
-        self._content_digests: dict[Claim, tuple[str, ...]] = {}
+        self._claims: dict[str, dict[str, list[VersionClaim]]] = {}
+        self._content_digests: dict[VersionClaim, tuple[str, ...]] = {}
         self._irreversible: dict[tuple[str, str], dict[str, str]] = {}
         self._artifacts: dict[str, dict[str, list[DeclaredArtifact]]] = {}
 
     def path(self, domain: str) -> tuple[str, ...]:
-        """Returns the domains from the root down to this one."""
+        """Returns the domains from the root down to `domain`."""
         return tuple(state_of(self._facts).authority.path_of(domain) or (domain,))
 
-    def claim(self, domain: str, version: str, component: str) -> Claim | None:
-        """Returns the claim that holds in a domain. None: there is none, or an artifact without a claim comes first."""
+    def claim(self, domain: str, version: str, component: str) -> VersionClaim | None:
+        """Returns the winning claim on a version, or None if there is none or an unclaimed artifact takes
+        precedence.
+        """
         for owner in self.path(domain):
             for claim in self._claims_of(owner).get(version, ()):
-                if covers(claim, version, component):
+                if matches_version(claim, version, component):
                     return claim
-            if any(each.exists for each in self._declared_in(owner, version, component)):
+            if any(artifact.exists for artifact in self._declared_in(owner, version, component)):
                 return None
         return None
 
-    def is_claimed(self, claim: Claim) -> bool:
-        """Tells whether a claim is recorded, even if another one holds."""
+    def is_claimed(self, claim: VersionClaim) -> bool:
+        """Returns whether a claim is recorded, even if another claim takes precedence."""
         return claim in self._claims_of(claim.domain).get(claim.version, ())
 
     def declared(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
-        """Yields the artifacts of a version along a domain's path, the topmost first, also deleted ones."""
+        """Yields a version's artifacts from the root down to `domain`, including deleted artifacts."""
         for owner in self.path(domain):
             yield from self._declared_in(owner, version, component)
 
     def artifacts(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
-        """Yields the artifacts that are the release of a version in a domain, the topmost first."""
-        for each in self.declared(domain, version, component):
-            if each.exists:
-                claim = self.claim(domain, version, component or each.claim.component)
-                if claim is None or claim.digest == each.claim.digest:
-                    yield each
+        """Yields a version's existing artifacts that agree with the winning claim, from the root down."""
+        for artifact in self.declared(domain, version, component):
+            if artifact.exists:
+                claim = self.claim(domain, version, component or artifact.claim.component)
+                if claim is None or claim.digest == artifact.claim.digest:
+                    yield artifact
 
     def all_artifacts(self, domain: str) -> Iterator[DeclaredArtifact]:
-        """Yields the artifacts of one domain, also deleted ones."""
+        """Yields the artifacts declared directly in a domain, including deleted artifacts."""
         for version, artifacts in self._artifacts_of(domain).items():
-            yield from (each for each in artifacts if each.claim.version == version)
+            yield from (artifact for artifact in artifacts if artifact.claim.version == version)
 
     def irreversible_versions(self, domain: str, component: str) -> Mapping[str, str]:
-        """Returns the `irreversibleReason` reasons of a component's releases in a domain, by both spellings of the version."""
+        """Maps a component's irreversible versions, in both short and qualified form, to their
+        `irreversible_reason`.
+        """
         if (domain, component) not in self._irreversible:
             self._irreversible[domain, component] = {
                 spelling: reason
                 for owner in self.path(domain)
-                for each in self.all_artifacts(owner)
-                if each.exists and each.claim.component == component
-                if (reason := each.write.body().irreversible_reason)
-                and not self.why_held_back(each.claim)
-                for spelling in _spellings(each.claim)
+                for artifact in self.all_artifacts(owner)
+                if artifact.exists and artifact.claim.component == component
+                if (reason := artifact.write.body().irreversible_reason)
+                and not self.why_held_back(artifact.claim)
+                for spelling in _version_aliases(artifact.claim)
             }
         return self._irreversible[domain, component]
 
-    def why_held_back(self, artifact: Claim) -> str:
-        """Returns why an artifact is not the release of its version, for people; empty if it is."""
+    def why_held_back(self, artifact: VersionClaim) -> str:
+        """Describes how an artifact conflicts with the winning claim on its version, or returns an empty string."""
         claim = self.claim(artifact.domain, artifact.version, artifact.component)
         if claim is None or claim.digest == artifact.digest:
             return ""
         return f"{claim}, not {artifact.digest}"
 
     def why_disputed(self, domain: str, version: str, component: str) -> str:
-        """Returns why a domain's declarations of a version are held back, for people; empty if they are not.
+        """Returns why a domain's declarations of a version are blocked, or an empty string if they are not.
 
-        They may mean the content of an artifact that has lost. Its nodes must not get another content unasked.
+        A declaration may have been meant for an artifact whose claim lost. Nodes must not silently receive different
+        content.
         """
         claim = self.claim(domain, version, component)
         if claim is None:
             return ""
-        for each in self.declared(domain, version, component):
-            values = self._facts.siblings(Key(each.claim.domain, each.subject, ARTIFACT))
-            for value in values if each.exists else ():
-                other = Claim(each.claim.domain, *_identity_in(value.raw)[1:])
-                if other.digest != claim.digest and covers(other, version, component):
-                    return f"{claim}, but {each.name} says {other.digest}: delete or settle that artifact"
+        for artifact in self.declared(domain, version, component):
+            values = self._facts.siblings(Key(artifact.claim.domain, artifact.subject, ARTIFACT))
+            for value in values if artifact.exists else ():
+                other = VersionClaim(
+                    artifact.claim.domain, *_decode_artifact_identity(value.raw)[1:]
+                )
+                if other.digest != claim.digest and matches_version(other, version, component):
+                    return (
+                        f"{claim}, but {artifact.name} declares {other.digest}; delete that artifact or "
+                        "resolve its conflict"
+                    )
         return ""
 
     def earlier_version(self, domain: str, spec: artifact_pb2.ArtifactSpec) -> str:
-        """Returns another version of the component that first had what signatures of an artifact can name: its digest,
-        or one of its files. Empty: there is none.
+        """Returns the version that first used an artifact's digest or one of its file digests.
+
+        Returns an empty string if no other version of the component used them first.
         """
-        signed = {spec.digest, *(each.digest for each in spec.platforms if not each.image_id)}
+        signable_digests = {
+            spec.digest,
+            *(content.digest for content in spec.platforms if not content.image_id),
+        }
         for owner in self.path(domain):
             unclaimed = [a.claim for a in self.all_artifacts(owner) if not self.is_claimed(a.claim)]
-            for each in (*unclaimed, *self._claims_of(owner)[""]):
-                digests = (each.digest, *self._content_digests.get(each, ()))
-                if each.component == spec.component and not signed.isdisjoint(digests):
-                    return "" if each.version == spec.version else each.version
+            for claim in (*unclaimed, *self._claims_of(owner)[""]):
+                digests = (claim.digest, *self._content_digests.get(claim, ()))
+                if claim.component == spec.component and not signable_digests.isdisjoint(digests):
+                    return "" if claim.version == spec.version else claim.version
         return ""
 
     def _declared_in(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
-        for each in self._artifacts_of(domain).get(version, ()):
-            # Firmware is a part of a node, so it is never meant where no component is named.
-            is_meant = component or each.kind != supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
-            if is_meant and covers(each.claim, version, component):
-                yield each
+        for artifact in self._artifacts_of(domain).get(version, ()):
+            # Firmware only matches if the component is specified.
+            is_eligible = component or artifact.kind != supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
+            if is_eligible and matches_version(artifact.claim, version, component):
+                yield artifact
 
     def _artifacts_of(self, domain: str) -> dict[str, list[DeclaredArtifact]]:
-        """Returns the artifacts of a domain by both spellings of their version."""
+        """Returns a domain's artifacts, indexed by both the short and the qualified version."""
         if domain not in self._artifacts:
             by_version = self._artifacts[domain] = {}
             for subject in sorted(state_of(self._facts).subjects_of(domain, "artifacts")):
                 if (write := self._facts.winner(Key(domain, subject, ARTIFACT))) is not None:
-                    kind, *identity = _identity_in(write.raw)
-                    claim, is_there = Claim(domain, *identity), exists(self._facts, domain, subject)
-                    artifact = DeclaredArtifact(claim, subject, write, kind, is_there)
-                    for spelling in _spellings(claim):
+                    kind, *identity = _decode_artifact_identity(write.raw)
+                    claim, is_present = (
+                        VersionClaim(domain, *identity),
+                        exists(self._facts, domain, subject),
+                    )
+                    artifact = DeclaredArtifact(claim, subject, write, kind, is_present)
+                    for spelling in _version_aliases(claim):
                         by_version.setdefault(spelling, []).append(artifact)
         return self._artifacts[domain]
 
-    def _claims_of(self, domain: str) -> dict[str, list[Claim]]:
-        """Returns the claims of a domain, the first one first: by both spellings of their version, and all by ""."""
+    def _claims_of(self, domain: str) -> dict[str, list[VersionClaim]]:
+        """Returns a domain's claims in precedence order, indexed by short and qualified version. The empty key lists
+        them all.
+        """
         if domain not in self._claims:
             state = state_of(self._facts)
             keys = (
-                Key(domain, each, RELEASE_CLAIM) for each in state.subjects_of(domain, "releases")
+                Key(domain, subject, RELEASE_CLAIM)
+                for subject in state.subjects_of(domain, "releases")
             )
-            # That of the master-of-record comes before one that was written in its place.
+            # A claim by the master-of-record takes precedence over a claim written on its behalf.
             ranked = sorted(
-                (write.unconfirmed, state.effective_stamp(key, write), _claim_in(write.raw))
+                (write.unconfirmed, state.effective_stamp(key, write), _decode_claim(write.raw))
                 for key in keys
                 for write in self._facts.siblings(key)
             )
             by_version = self._claims[domain] = {"": []}
             for _, _, (component, version, digest, contents) in ranked:
-                claim = Claim(domain, component, version, digest)
+                claim = VersionClaim(domain, component, version, digest)
                 self._content_digests[claim] = contents
-                for spelling in ("", *_spellings(claim)):
+                for spelling in ("", *_version_aliases(claim)):
                     by_version.setdefault(spelling, []).append(claim)
         return self._claims[domain]
 
 
-def _spellings(claim: Claim) -> tuple[str, str]:
+def _version_aliases(claim: VersionClaim) -> tuple[str, str]:
     return claim.version, f"{claim.component}-{claim.version}"
 
 
 @lru_cache(CACHE_SIZE)
-def _identity_in(raw: bytes) -> tuple[int, str, str, str]:
+def _decode_artifact_identity(raw: bytes) -> tuple[int, str, str, str]:
     spec = event_pb2.Event.FromString(raw).artifact
     return spec.kind, spec.component, spec.version, spec.digest
 
 
 @lru_cache(CACHE_SIZE)
-def _claim_in(raw: bytes) -> tuple[str, str, str, tuple[str, ...]]:
+def _decode_claim(raw: bytes) -> tuple[str, str, str, tuple[str, ...]]:
     claim = event_pb2.Event.FromString(raw).release_claim
     return claim.component, claim.version, claim.digest, tuple(claim.content_digests)

@@ -1,4 +1,4 @@
-"""A release as one node has it: what the node is sent of it, and which one has a measured digest."""
+"""Resolves releases for individual nodes: builds the message sent to a node, and finds a release by measured digest."""
 
 from __future__ import annotations
 
@@ -8,71 +8,77 @@ from typing import Final, NamedTuple
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
-    contents_of,
+    build_platform_list,
     installed_digest,
-    platform_list_of,
+    release_contents,
 )
 from controller.fleet.supply.release_index import DeclaredArtifact
 from federation.events.aspects import ARTIFACT_VERDICT
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
-#: Most bytes of signatures that a node is sent for one component: a dozen of cosign's or of our own.
+#: Maximum total size of the signatures sent for one component. Fits about a dozen cosign or Souverix signatures.
 MAX_SIGNATURES_BYTES: Final = 16 * 1024
 
 
 class NodeRelease(NamedTuple):
-    """A release, as one node has it or is to have it."""
+    """A release resolved for one node's domain and platform."""
 
-    #: Resource name of the artifact. Empty: none is left, and `refusal` says so.
+    #: The artifact's resource name. Empty if the artifact no longer exists, in which case `rejection` is set.
     artifact: str
     spec: artifact_pb2.ArtifactSpec
-    #: Empty if the artifact was not verified yet.
+    #: Empty if the artifact has not been verified yet.
     verdict: artifact_pb2.ArtifactVerdict
     #: Whether the release is VERIFIED in the node's domain.
     is_verified: bool
-    #: The content for the node's platform. None: `refusal` says why.
+    #: The content for the node's platform, or None if `rejection` is set.
     content: release_pb2.PlatformContent | None
-    #: Why the node cannot have the release, for people. Empty: it can.
+    #: Why the node cannot receive the release, or empty if it can.
     rejection: str = ""
 
     @property
     def installed_digest(self) -> str:
-        """What the node measures once it has installed the content; empty if there is none."""
+        """The digest that the node measures after installation, or empty if there is no content."""
         return installed_digest(self.content) if self.content is not None else ""
 
     @property
     def sbom(self) -> observation_pb2.BlobRef | None:
-        """The SBOM of the platform's content, else that of the artifact, else None."""
+        """The platform-specific SBOM, or else the artifact's SBOM, or None."""
         holders = (self.content, self.spec)
         return next((e.sbom for e in holders if e is not None and e.HasField("sbom")), None)
 
 
-def measured_release(
+def find_release_by_digest(
     supply_policy: AdmissionPolicy, domain: str, component: str, digest: str, version: str = ""
 ) -> NodeRelease | None:
-    """Returns the release that a node of a domain has if it measures a digest, or None if no artifact has it.
+    """Returns the release whose content a node has measured, or None if no artifact matches.
 
-    One content can be several versions. Then `version`, the reported one, comes first, and then a verified one.
+    Args:
+        supply_policy: Provides the artifacts and their verification status.
+        domain: The node's domain.
+        component: The component name.
+        digest: The digest that the node measured.
+        version: The version that the node reports. If several versions share the content, this version is preferred,
+            followed by any verified version.
     """
     index, needle = supply_policy.index, digest.encode()
-    found = [
-        release_of(supply_policy, domain, artifact, content)
+    matches = [
+        build_node_release(supply_policy, domain, artifact, content)
         for owner in index.path(domain)
         for artifact in index.all_artifacts(owner)
         # The digest appears literally in the event, so only events that contain it need decoding.
         if artifact.exists
         and artifact.claim.component == component
         and needle in artifact.write.raw
-        for content in contents_of(artifact.write.body())
+        for content in release_contents(artifact.write.body())
         if installed_digest(content) == digest
     ]
-    return min(found, key=lambda e: (e.spec.version != version, not e.is_verified), default=None)
+    return min(matches, key=lambda e: (e.spec.version != version, not e.is_verified), default=None)
 
 
 def release_message(
     supply_policy: AdmissionPolicy, domain: str, release: NodeRelease
 ) -> release_pb2.Release:
-    """Returns what a node of a domain is sent of a release."""
+    """Builds the `Release` message to send to a node in `domain`."""
     spec = release.spec
     if release.content is None:
         return release_pb2.Release(digest=spec.digest, rejection=release.rejection)
@@ -80,24 +86,24 @@ def release_message(
     message = release_pb2.Release(
         digest=spec.digest,
         content=release.content,
-        platform_list=platform_list_of(spec),
+        platform_list=build_platform_list(spec),
         content_required=is_enforced or bool(spec.platforms),
     )
     message.content.ClearField("sbom")
     copies = supply_policy.release_artifacts(domain, spec.version, spec.component)
-    specs = [each.write.body() for each in copies]
+    specs = [artifact.write.body() for artifact in copies]
     message.irreversible_reason = next(
-        filter(None, (each.irreversible_reason for each in specs)), ""
+        filter(None, (copy_spec.irreversible_reason for copy_spec in specs)), ""
     )
-    documents = {document for each in specs for document in _signatures_in(each)}
-    room_bytes = MAX_SIGNATURES_BYTES
-    for document in sorted(documents, key=lambda each: (len(each), each)):
-        if (room_bytes := room_bytes - len(document)) >= 0:
+    documents = {document for copy_spec in specs for document in _signature_documents(copy_spec)}
+    remaining_bytes = MAX_SIGNATURES_BYTES
+    for document in sorted(documents, key=lambda signature: (len(signature), signature)):
+        if (remaining_bytes := remaining_bytes - len(document)) >= 0:
             message.signatures.append(document)
     return message
 
 
-def _signatures_in(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:
+def _signature_documents(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:
     documents = [envelope.document for envelope in spec.envelopes if envelope.document]
     if spec.HasField("payload_signature"):
         signature = base64.b64encode(spec.payload_signature.signature).decode()
@@ -105,13 +111,13 @@ def _signatures_in(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:
     return documents
 
 
-def release_of(
+def build_node_release(
     supply_policy: AdmissionPolicy,
     domain: str,
     artifact: DeclaredArtifact,
     content: release_pb2.PlatformContent | None,
 ) -> NodeRelease:
-    """Returns the release of an artifact for a node of a domain, with this content."""
+    """Builds the `NodeRelease` for `artifact` as seen from `domain`, with `content` as the node's platform content."""
     owner, component, version, digest = artifact.claim
     verdict = ARTIFACT_VERDICT.read(supply_policy.facts, owner, artifact.subject)
     return NodeRelease(

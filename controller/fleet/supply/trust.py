@@ -1,8 +1,7 @@
-"""The signers that a domain trusts, and its requirements, from the supply policies along its path.
+"""Derives a domain's trusted signers and requirements from its own and its ancestors' supply policies.
 
-Policies are combined from the root downwards. The strictest enforcement mode applies. Requirements and signers add up.
-A domain can close the list of signers; domains below it then cannot add any. So a lower domain can always require more,
-but can trust more signers only if no domain above has closed the list.
+Policies are merged from the root down. The strictest enforcement mode applies, and requirements and signers accumulate.
+A subdomain can always add requirements, but can only add signers if no ancestor has closed the signer list.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from controller.fleet.facts import Facts, state_of
-from controller.fleet.supply.certificates import BadChain, accepted_key
+from controller.fleet.supply.certificates import BadChain, require_supported_key
 from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
@@ -28,20 +27,20 @@ from souverix.trust.errors import CertificateRefused
 from souverix.trust.evidence.keys import PublicKey
 from souverix.v1 import artifact_pb2
 
-#: Size of the cache of combined policies, keyed by their events. Every write of a desired version needs one.
+#: Size of the merged policy cache, which is keyed by the policy events. Every write of a desired version reads it.
 MERGE_CACHE_SIZE: Final = 1024
 
-#: Always required. Without a signature, the admission policy would have no meaning.
+#: A signature is always required, because the admission policy is meaningless without one.
 BASE_REQUIREMENTS: Final = frozenset({artifact_pb2.REQUIREMENT_SIGNATURE})
 
-#: Most keys or roots of one signer: the present one and earlier ones. Each is tried with each signature.
+#: Maximum number of current and former keys or roots per signer. Every signature is checked against all of them.
 MAX_ANCHORS: Final = 16
 
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 
 
 class BadAnchor(ValueError):
-    """The author of the policy must correct a key or a certificate."""
+    """A signer's public key or root certificate in a supply policy is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,35 +54,35 @@ class Signer:
     components: tuple[str, ...]
     builder_ids: frozenset[str]
     slsa_build_level: int
-    #: When the trust ends. None: never.
+    #: When the signer stops being trusted, or None if there is no expiry.
     expire_ms: int | None
 
     def speaks_for(self, component: str, now_ms: int) -> bool:
-        """Returns whether the signer is trusted for a component now."""
+        """Returns whether the signer is trusted for a component at `now_ms`."""
         if self.expire_ms is not None and now_ms >= self.expire_ms:
             return False
         return not self.components or any(fnmatchcase(component, p) for p in self.components)
 
 
 @dataclass(frozen=True, slots=True)
-class Trust:
+class SupplyTrust:
     """The effective trust policy of a domain."""
 
     domain: str
     signers: tuple[Signer, ...]
     requirements: frozenset[int]
     min_slsa_build_level: int
-    #: Digest of the policy without its enforcement mode, as "sha256:" and hexadecimal digits.
+    #: The policy's `trust_digest`, as "sha256:<hex>".
     digest: str
 
 
 def effective_policy(facts: Facts, domain: str) -> artifact_pb2.SupplyPolicySpec:
-    """Returns the combined policies along a domain's path. The result is cached, so callers must not change it."""
-    return _merged(policy_events_along(facts, domain))
+    """Returns a domain's merged supply policy. The result is cached, so callers must not modify it."""
+    return _merge_policies(policy_events_on_path(facts, domain))
 
 
-def policy_events_along(facts: Facts, domain: str) -> tuple[bytes, ...]:
-    """Returns the events with the supply policies along a domain's path, from the root downwards."""
+def policy_events_on_path(facts: Facts, domain: str) -> tuple[bytes, ...]:
+    """Returns the encoded supply policy events of a domain and its ancestors, from the root down."""
     path = state_of(facts).authority.path_of(domain) or (domain,)
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
@@ -92,8 +91,8 @@ def policy_events_along(facts: Facts, domain: str) -> tuple[bytes, ...]:
 
 
 @lru_cache(MERGE_CACHE_SIZE)
-def _merged(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
-    """Combines the policies in these events, given from the root downwards."""
+def _merge_policies(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
+    """Merges encoded supply policy events, ordered from the root down."""
     merged = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_OFF)
     requirements = set(BASE_REQUIREMENTS)
     for event in events:
@@ -101,7 +100,7 @@ def _merged(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
         merged.enforcement = max(merged.enforcement, spec.enforcement)
         requirements.update(spec.requirements)
         merged.min_slsa_build_level = max(merged.min_slsa_build_level, spec.min_slsa_build_level)
-        if limits := [each.severity_limit for each in (merged, spec) if each.severity_limit]:
+        if limits := [policy.severity_limit for policy in (merged, spec) if policy.severity_limit]:
             merged.severity_limit = min(limits)
         if not merged.closed:
             merged.signers.extend(spec.signers)
@@ -111,7 +110,9 @@ def _merged(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
 
 
 def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
-    """Returns the digest of an effective policy. Leaves out the enforcement mode, which does not affect verdicts."""
+    """Returns an effective policy's digest, excluding the enforcement mode and severity limit, which do not affect
+    verdicts.
+    """
     relevant = artifact_pb2.SupplyPolicySpec()
     relevant.CopyFrom(policy)
     relevant.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
@@ -119,16 +120,16 @@ def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     return sha256_digest(relevant.SerializeToString(deterministic=True))
 
 
-def trust_of(facts: Facts, domain: str) -> Trust:
-    """Returns the effective trust policy of a domain with parsed keys. Signers with unreadable ones are left out."""
+def load_supply_trust(facts: Facts, domain: str) -> SupplyTrust:
+    """Returns a domain's effective trust policy with parsed keys. Signers with invalid keys are skipped."""
     policy = effective_policy(facts, domain)
     signers = []
-    for declared in policy.signers:
+    for signer_spec in policy.signers:
         try:
-            signers.append(read_signer(declared))
+            signers.append(read_signer(signer_spec))
         except BadAnchor:
             continue
-    return Trust(
+    return SupplyTrust(
         domain,
         tuple(signers),
         frozenset(policy.requirements),
@@ -137,40 +138,42 @@ def trust_of(facts: Facts, domain: str) -> Trust:
     )
 
 
-def read_signer(declared: artifact_pb2.TrustedSigner) -> Signer:
-    """Parses the keys or certificates of a signer. Raises `BadAnchor`."""
+def read_signer(signer_spec: artifact_pb2.TrustedSigner) -> Signer:
+    """Parses a signer's public keys or root certificates. Raises `BadAnchor` if they are missing or invalid."""
     keys: tuple[PublicKey, ...] = ()
     roots: tuple[x509.Certificate, ...] = ()
-    if declared.WhichOneof("anchor") == "public_key_pem":
-        keys = _read_keys(declared.public_key_pem)
-    elif declared.WhichOneof("anchor") == "root_certificate_pem":
-        roots = _read_roots(declared.root_certificate_pem)
+    if signer_spec.WhichOneof("anchor") == "public_key_pem":
+        keys = _read_keys(signer_spec.public_key_pem)
+    elif signer_spec.WhichOneof("anchor") == "root_certificate_pem":
+        roots = _read_roots(signer_spec.root_certificate_pem)
     else:
         raise BadAnchor("a signer needs a public key or a root certificate")
     if len(keys) + len(roots) > MAX_ANCHORS:
         raise BadAnchor(
-            f"it has more than {MAX_ANCHORS} keys or certificates; name several signers"
+            f"a signer can have at most {MAX_ANCHORS} keys or certificates; split them across several signers"
         )
-    expire = declared.expire_time.ToMilliseconds() if declared.HasField("expire_time") else None
+    expire_ms = (
+        signer_spec.expire_time.ToMilliseconds() if signer_spec.HasField("expire_time") else None
+    )
     return Signer(
-        declared.name,
+        signer_spec.name,
         keys,
         roots,
-        frozenset(declared.uses),
-        tuple(declared.components),
-        frozenset(declared.builder_ids),
-        declared.slsa_build_level,
-        expire,
+        frozenset(signer_spec.uses),
+        tuple(signer_spec.components),
+        frozenset(signer_spec.builder_ids),
+        signer_spec.slsa_build_level,
+        expire_ms,
     )
 
 
 def _read_keys(pem: str) -> tuple[PublicKey, ...]:
-    # The library reads only the first key of a text, so the text is split.
+    # `load_pem_public_key` reads only the first PEM block, so split the input.
     blocks = [match[0] for match in _PEM_BLOCK.finditer(pem)] or [pem]
     try:
-        return tuple(accepted_key(load_pem_public_key(each.encode())) for each in blocks)
+        return tuple(require_supported_key(load_pem_public_key(block.encode())) for block in blocks)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        text = str(error) if isinstance(error, BadChain) else "it is no public key in PEM"
+        text = str(error) if isinstance(error, BadChain) else "not a valid PEM public key"
         raise BadAnchor(text) from error
 
 
@@ -178,7 +181,7 @@ def _read_roots(pem: str) -> tuple[x509.Certificate, ...]:
     try:
         roots = parse_pem(pem.encode(), MAX_ANCHORS)
         for root in roots:
-            accepted_key(root.public_key())
+            require_supported_key(root.public_key())
     except (CertificateRefused, ValueError, UnsupportedAlgorithm) as error:
         raise BadAnchor(str(error)) from error
     return roots

@@ -1,4 +1,4 @@
-"""The result of verifying an artifact, and the keys that sign summaries of such results."""
+"""Artifact verification results, and the controller keys that sign verification summaries."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from souverix.v1 import artifact_pb2
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """The result, and what it is based on."""
+    """The result of verifying an artifact, with the supporting findings."""
 
     state: int
     findings: tuple[artifact_pb2.Finding, ...]
     fulfilled: frozenset[int]
     slsa_build_level: int
-    #: When the first piece of the accepted evidence expires. None: never.
+    #: The earliest expiry of the accepted evidence, or None if it does not expire.
     expire_ms: int | None
 
     def with_finding(self, finding: artifact_pb2.Finding, state: int) -> Verification:
-        """Returns the result with one more finding, and the state that follows from it."""
+        """Returns a copy with `finding` appended and the state set to `state`."""
         return replace(self, state=state, findings=(*self.findings, finding))
 
 

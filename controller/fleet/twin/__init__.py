@@ -1,1 +1,1 @@
-"""Twins: composes nodes, domains and policies as clients see them, from the facts known here. Does no I/O."""
+"""Digital twins: builds the API views of nodes, domains and policies from the replicated state. Performs no I/O."""

@@ -1,4 +1,4 @@
-"""Compliance: how many of the rules that policies set a node fulfils. It is a view of the node's drift."""
+"""Derives a node's compliance from its drift, as the fraction of policy rules that the node satisfies."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from souverix.v1 import drift_pb2
 
 
 class Compliance(NamedTuple):
-    """The fields of `souverix.v1.Compliance` from which the score follows, and the worst violation."""
+    """The inputs to the score in `souverix.v1.Compliance`, and the severity of the worst violation."""
 
     state: int
     policies: tuple[str, ...]
@@ -34,7 +34,7 @@ class Compliance(NamedTuple):
     severity: drift_pb2.DriftSeverity = drift_pb2.DRIFT_SEVERITY_UNSPECIFIED
 
     def fill(self, message: drift_pb2.Compliance) -> None:
-        """Fills an empty message."""
+        """Populates an empty `Compliance` message."""
         message.state = self.state  # type: ignore[assignment]
         message.policies.extend(self.policies)
         if self.rules:
@@ -43,30 +43,30 @@ class Compliance(NamedTuple):
 
 
 def is_policy(source: str) -> bool:
-    """Tells whether the name of a resource is that of a policy."""
+    """Returns whether a resource name refers to a policy."""
     return "/policies/" in source
 
 
-def sources_of(effective: EffectiveState, field: GovernedField) -> set[str]:
-    """Returns the names of the resources that decide a field or any of its keys.
+def find_field_sources(effective: EffectiveState, field: GovernedField) -> set[str]:
+    """Returns the names of the resources that set a field or any of its keys.
 
-    Files are generated from the component's release and configuration, so they have the sources of both.
+    Files are generated from the component's release and configuration, so they inherit the sources of both.
     """
     version = field._replace(name=VERSION_FIELD)
     if field.name == FILES_FIELD:
         configuration = field._replace(name=CONFIGURATION_FIELD)
-        return sources_of(effective, version) | sources_of(effective, configuration)
-    # A version that is declared without a configuration implies an empty one.
+        return find_field_sources(effective, version) | find_field_sources(effective, configuration)
+    # Declaring a version without a configuration implies an empty configuration.
     values = effective.contributions.get(field) or effective.contributions.get(version, ())
     by_key = contributions_by_key(values) if len(values) > 1 else {}
-    return {each.source for each in (*values[-1:], *by_key.values())}
+    return {contribution.source for contribution in (*values[-1:], *by_key.values())}
 
 
-def sources_of_differences(
+def find_drift_sources(
     effective: EffectiveState, differences: Iterable[DriftObject]
 ) -> dict[str, set[str]]:
-    """Returns the names of the resources that decide each differing field, by `DriftObject.field`."""
-    of_field = cache(lambda field: sources_of(effective, field))
+    """Returns the names of the resources that set each drifting field, keyed by `DriftObject.field`."""
+    cached_sources = cache(lambda field: find_field_sources(effective, field))
     by_key = cache(lambda field: contributions_by_key(effective.contributions.get(field, ())))
 
     def sources(difference: DriftObject) -> set[str]:
@@ -74,17 +74,17 @@ def sources_of_differences(
             case drift_pb2.ValueDrift(policy=policy):
                 return {policy}
             case drift_pb2.PolicyDrift():
-                followed = policy_to_follow(effective)
-                return {followed.name} if followed else set()
+                expected_policy = policy_to_follow(effective)
+                return {expected_policy.name} if expected_policy else set()
             case FieldDifference(path=path) if path in by_key(difference.governed):
                 return {by_key(difference.governed)[path].source}
-        return of_field(difference.governed)
+        return cached_sources(difference.governed)
 
-    return {each.field: sources(each) for each in differences}
+    return {difference.field: sources(difference) for difference in differences}
 
 
 class ComplianceChecker:
-    """Checks many nodes. A configuration that they share is read only once."""
+    """Checks the compliance of many nodes, flattening each distinct configuration only once."""
 
     def __init__(self) -> None:
         self._names_by_hash: dict[str, dict[Path, str]] = {}
@@ -97,25 +97,31 @@ class ComplianceChecker:
         unknown: Collection[str],
         limits: Iterable[str],
     ) -> Compliance:
-        """Returns the compliance of a node.
+        """Computes a node's compliance.
 
-        `fields` are the compared component fields, and `differing` has the severity of each difference without a
-        waiver. `unknown` is as in `NodeDrift`. `limits` names the measured values that have a limit.
+        Args:
+            effective: The node's merged state, with the source of each field.
+            fields: The component fields that were compared.
+            differing: The severity of each unwaived difference, by field path.
+            unknown: The field paths that the node has not reported.
+            limits: The names of the measured values that have limits.
         """
         rules: dict[str, bool] = {}
         for field in fields if effective.policies else ():
             rules.update(self._rules_in(effective, field, differing, unknown))
         rules.update((f"{MEASURED_FIELD}.{name}", MEASURED_FIELD not in unknown) for name in limits)
-        policies = tuple(sorted({each.policy for each in effective.policies}))
-        checked = sum(rules.values())
-        if violated := [severity for field, severity in differing.items() if rules.get(field)]:
+        policies = tuple(sorted({policy.policy for policy in effective.policies}))
+        checked_count = sum(rules.values())
+        if severities := [severity for field, severity in differing.items() if rules.get(field)]:
             state = drift_pb2.COMPLIANCE_STATE_VIOLATING
-            return Compliance(state, policies, checked, len(violated), max(violated))
-        if checked < len(rules) or (effective.desired.policy and not policy_to_follow(effective)):
+            return Compliance(state, policies, checked_count, len(severities), max(severities))
+        if checked_count < len(rules) or (
+            effective.desired.policy and not policy_to_follow(effective)
+        ):
             return Compliance(drift_pb2.COMPLIANCE_STATE_UNKNOWN, policies)
         if not rules:
             return Compliance(drift_pb2.COMPLIANCE_STATE_NO_RULES, policies)
-        return Compliance(drift_pb2.COMPLIANCE_STATE_COMPLIANT, policies, checked)
+        return Compliance(drift_pb2.COMPLIANCE_STATE_COMPLIANT, policies, checked_count)
 
     def _rules_in(
         self,
@@ -124,8 +130,8 @@ class ComplianceChecker:
         differing: Collection[str],
         unknown: Collection[str],
     ) -> Iterator[tuple[str, bool]]:
-        """Yields the parts of a field that policies decide, each with whether it can be checked."""
-        name, by_policy = str(field), [*map(is_policy, sources_of(effective, field))]
+        """Yields (path, can be checked) for each part of a field that a policy sets."""
+        name, by_policy = str(field), [*map(is_policy, find_field_sources(effective, field))]
         if not any(by_policy):
             return
         is_known = name not in unknown
@@ -134,13 +140,17 @@ class ComplianceChecker:
         elif field.name != CONFIGURATION_FIELD:
             yield name, is_known
         elif name in differing:
-            # Only the hash was reported, which does not tell whose key differs.
+            # The node reported only a hash, so the differing key cannot be attributed to a policy or to the override.
             yield name, all(by_policy)
         else:
             keys = self._keys_of(field.holder_in(effective.desired).configuration)
             if not all(by_policy):
                 by_key = contributions_by_key(effective.contributions[field]).items()
-                keys = {p: keys[p] for p, each in by_key if p in keys and is_policy(each.source)}
+                keys = {
+                    p: keys[p]
+                    for p, contribution in by_key
+                    if p in keys and is_policy(contribution.source)
+                }
             yield from ((f"{name}.{key}", is_known) for key in keys.values())
 
     def _keys_of(self, document: Struct) -> dict[Path, str]:

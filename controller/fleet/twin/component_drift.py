@@ -20,7 +20,7 @@ from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, V
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import compare_updater
 from controller.fleet.supply.config_files import FILES_FIELD, compare_files
-from controller.fleet.supply.installed import installed_in
+from controller.fleet.supply.installed import to_installed_component
 from controller.fleet.twin.software_drift import DIGEST_FIELD, software_difference
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -35,7 +35,7 @@ _KINDS: Final = {
 class DriftObject(NamedTuple):
     """One difference between desired and reported state."""
 
-    #: The name that waivers use, such as "components.sip.configuration.stir.mode" or "measured.sip.sessions".
+    #: The field path as used in waivers, such as "components.sip.configuration.stir.mode" or "measured.sip.sessions".
     field: str
     actual: Leaf
     detail: (
@@ -47,7 +47,7 @@ class DriftObject(NamedTuple):
     )
     #: The component field that contains the difference. Empty for a policy or a measured value.
     governed: GovernedField = GovernedField("")
-    #: False: the node reports what it is assigned, and has not been assigned the desired value.
+    #: False if the node matches its assigned spec and has not been assigned the desired value yet.
     is_assigned: bool = True
 
     @property
@@ -57,14 +57,16 @@ class DriftObject(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """What differs, as in `DomainSummary.drift_kinds`."""
+        """The category of the difference, as in `DomainSummary.drift_kinds`."""
         if self.governed.component:
             return _KINDS[self.governed.name]
         return "policy" if isinstance(self.detail, drift_pb2.PolicyDrift) else "limits"
 
 
 class ComponentComparison:
-    """The comparison of `specs` with `actual`, the report of a node that is in `domain` and has `labels`."""
+    """Compares desired component `specs` with a node's report. `domain` and `labels` are the node's domain and
+    labels.
+    """
 
     def __init__(
         self,
@@ -79,11 +81,11 @@ class ComponentComparison:
         self._actual, self._labels, self._rules = actual, labels, rules
         self._supply_policy, self._domain = supply_policy, domain
         self.differences: list[DriftObject] = []
-        #: The fields that should be compared, including the unknown ones.
+        #: All fields subject to comparison, including the fields in `unknown`.
         self.fields: list[GovernedField] = []
         #: The fields that the node has not reported.
         self.unknown: list[GovernedField] = []
-        reported = {each.name: each for each in actual.components}
+        reported = {component.name: component for component in actual.components}
         for name, spec in sorted(specs.items()):
             state = reported.get(name) or node_pb2.ComponentState(name=name)
             if spec.target_version:
@@ -103,18 +105,20 @@ class ComponentComparison:
         if not state.version:
             self.unknown.append(field)
             return
-        found = software_difference(self._supply_policy, self._domain, version, installed_in(state))
-        if found.is_content_unknown:
+        difference = software_difference(
+            self._supply_policy, self._domain, version, to_installed_component(state)
+        )
+        if difference.is_content_unknown:
             self.unknown.append(GovernedField(DIGEST_FIELD, state.name))
-        elif found.severity:
+        elif difference.severity:
             drift = drift_pb2.VersionDrift(
                 component=state.name,
                 desired=version,
                 actual=state.version,
-                severity=found.severity,
-                impact=found.impact,
+                severity=difference.severity,
+                impact=difference.impact,
             )
-            self.differences.append(DriftObject(str(field), found.actual, drift, field))
+            self.differences.append(DriftObject(str(field), difference.actual, drift, field))
 
     def _compare_configuration(
         self, spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState
@@ -133,13 +137,13 @@ class ComponentComparison:
             )
             self.differences.append(DriftObject(drift.field, drift.actual, drift, field))
         elif state.version or state.HasField("configuration") or self._actual.stores_documents:
-            desired, found = (
+            desired_fields, actual_fields = (
                 flatten_document(spec.configuration),
                 flatten_document(state.configuration),
             )
             self.differences += (
-                DriftObject(f"{field}.{each.field}", each.actual, each, field)
-                for each in compare_fields(desired, found, self._rules)
+                DriftObject(f"{field}.{difference.field}", difference.actual, difference, field)
+                for difference in compare_fields(desired_fields, actual_fields, self._rules)
             )
         else:
             self.unknown.append(field)

@@ -1,7 +1,7 @@
-"""Read-only views of a node's components: `target_version`, `reported_version`, and the columns for queries.
+"""Read-only shorthand views of a node's components: `target_version`, `reported_version` and the query columns.
 
-The views show the component that the node's `component_type` names, or else its only one. They are never stored, and
-nothing that decides what a node runs may depend on them.
+The views show the component that matches the node's `component_type`, or else the node's only component. They are never
+stored, and must not be used to decide what a node runs.
 """
 
 from __future__ import annotations
@@ -21,21 +21,23 @@ VIEW: Final = ""
 def viewed_component(
     component_type: str, actual: node_pb2.ActualState | None, declared: Collection[str] = ()
 ) -> str:
-    """Returns the component that the views show, or an empty string if it is ambiguous.
+    """Returns the component that the views show, or an empty string if the choice is ambiguous.
 
-    The `declared` components count only while the node reports none, so that all views show the same component.
+    `declared` is only used while the node reports no components, so that all views show the same component.
     """
     reported = actual.components if actual is not None else ()
-    names = [each.name for each in reported if each.updater not in REMOVALS] or [*declared]
+    names = [component.name for component in reported if component.updater not in REMOVALS] or [
+        *declared
+    ]
     if component_type in names:
         return component_type
     return names[0] if len(names) == 1 else ""
 
 
 def by_component(values: Mapping[str, str], viewed: str) -> ByComponent:
-    """Returns values by component name in hashable form, including the view."""
-    named = sorted(each for each in values.items() if each[0] != VIEW)
-    return ((VIEW, values[viewed]), *named) if values.get(viewed) else tuple(named)
+    """Converts per-component values to `ByComponent` form, repeating the value of `viewed` under `VIEW`."""
+    pairs = sorted(item for item in values.items() if item[0] != VIEW)
+    return ((VIEW, values[viewed]), *pairs) if values.get(viewed) else tuple(pairs)
 
 
 def value_for(values: ByComponent, component: str = VIEW) -> str:
@@ -63,8 +65,8 @@ def fill_target_versions(node: node_pb2.Node, versions: ByComponent) -> None:
 
 
 def reported_versions(component_type: str, actual: node_pb2.ActualState) -> ByComponent:
-    """Returns the version of each reported component. It is empty if the component has none."""
-    versions = {each.name: each.version for each in actual.components}
+    """Returns each reported component's version, which is an empty string if the component has none."""
+    versions = {component.name: component.version for component in actual.components}
     return by_component(versions, viewed_component(component_type, actual))
 
 

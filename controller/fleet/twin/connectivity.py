@@ -1,8 +1,7 @@
-"""Composes the connectivity of a node as clients see it: the last recorded transition, present measurements, and the
-sync debt.
+"""Builds a node's connectivity view from its recorded link state, live link measurements and sync debt.
 
-The recorded state is shown as the present state only if the node's controller can be reached. Otherwise only the last
-known state is shown, and since when it may be outdated.
+The recorded state is shown as current only while the node's controller is reachable. Otherwise it is shown as the last
+known state, along with the time at which the controller became unreachable.
 """
 
 from __future__ import annotations
@@ -15,23 +14,29 @@ from federation.events.aspects import LINK_STATE
 from souverix.formatting import is_linked
 from souverix.v1 import connectivity_pb2, node_pb2
 
-_LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
-_BEHIND = (
+_LINKED_MODES = (
+    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
+    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
+)
+_CATCHING_UP_MODES = (
     connectivity_pb2.CONNECTIVITY_MODE_RETURNING,
     connectivity_pb2.CONNECTIVITY_MODE_REPLAYING,
 )
 
-#: Stands for the present, as a time in milliseconds since the epoch.
+#: A sentinel timestamp that means "now".
 PRESENT_MS = 2**62
 
 
 def unchanged_until_ms(link: connectivity_pb2.LinkState | None, report_ms: int) -> int:
-    """Returns until when a node's last report describes the node, in milliseconds since the epoch; `PRESENT_MS` while
-    it is linked. Nodes report only changes, so this is the last contact. `report_ms` is when the report took effect.
+    """Returns the latest time at which a node's last report was known to be current, or `PRESENT_MS` if it is
+    connected.
+
+    Nodes only report changes, so this is normally the time of the last contact. `report_ms` is the report's effective
+    time. Times are in milliseconds since the epoch.
     """
-    if link is None or link.mode in _BEHIND:
+    if link is None or link.mode in _CATCHING_UP_MODES:
         return report_ms
-    if link.mode in _LINKED:
+    if link.mode in _LINKED_MODES:
         return PRESENT_MS
     if link.backlog_messages or not link.HasField("last_seen_time"):
         return report_ms
@@ -39,9 +44,7 @@ def unchanged_until_ms(link: connectivity_pb2.LinkState | None, report_ms: int) 
 
 
 def synced_ms(until_ms: int, domain: str, freshness: Freshness) -> int:
-    """Returns until when the reported state of a node is known here, in milliseconds since the epoch. `until_ms` is
-    from `unchanged_until_ms`.
-    """
+    """Converts a result of `unchanged_until_ms` to the time up to which this controller knows the node's state."""
     if until_ms == PRESENT_MS:
         since_ms = freshness.unreachable_since_ms(domain)
         return freshness.now_ms if since_ms is None else since_ms
@@ -49,8 +52,9 @@ def synced_ms(until_ms: int, domain: str, freshness: Freshness) -> int:
 
 
 def reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness) -> int:
-    """Returns until when the reported state of a node is known here, in milliseconds since the epoch. Its connectivity
-    must be filled. `report_ms` is when its last report took effect.
+    """Returns the time up to which this controller knows a node's state, in milliseconds since the epoch.
+
+    `node.connectivity` must already be populated. `report_ms` is the effective time of the node's last report.
     """
     view = node.connectivity
     link_field = next((name for name in ("link", "last_known") if view.HasField(name)), None)
@@ -58,10 +62,13 @@ def reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness)
     return synced_ms(unchanged_until_ms(link, report_ms), node.domain, freshness)
 
 
-def mode_now(
+def current_node_mode(
     facts: Facts, domain: str, subject: str, freshness: Freshness
 ) -> connectivity_pb2.ConnectivityMode:
-    """Returns the connectivity mode of a node; unspecified if its present mode is not known."""
+    """Returns a node's current connectivity mode.
+
+    Returns UNSPECIFIED if the node has no recorded link state, or if `freshness` shows that its domain is unreachable.
+    """
     if freshness.unreachable_since_ms(domain) is not None:
         return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
     link = LINK_STATE.read(facts, domain, subject)
@@ -69,8 +76,10 @@ def mode_now(
 
 
 def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.ConnectivityMode:
-    """Returns the connectivity mode of a domain's controller, seen from here. A controller that cannot be reached
-    continues on its own, so it is AUTONOMOUS. Between two periodic syncs it is EDGE_CACHED.
+    """Returns the connectivity mode of a domain's controller, as seen from this controller.
+
+    An unreachable controller keeps operating independently, so it is AUTONOMOUS, or EDGE_CACHED between scheduled
+    syncs.
     """
     reachable = freshness.reachable(domain)
     if reachable is None:
@@ -83,7 +92,9 @@ def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.Conne
 
 
 def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
-    """Fills the recorded link state, if any, after the declared and the reported state of `node` are filled."""
+    """Populates a node's recorded link state and link quality. The declared and reported state must already be
+    populated.
+    """
     if node.actual_state.HasField("link_quality"):
         node.connectivity.quality.CopyFrom(node.actual_state.link_quality)
         node.connectivity.quality.ClearField("rtt")
@@ -94,130 +105,144 @@ def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
 
 
 def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
-    """Says for each time or estimate that applies to a node, and is absent, why it is not known."""
-    is_cut_off, link = view.HasField("last_known"), view.link
-    if not is_cut_off and not view.HasField("link"):
+    """Adds an explanation to `view.unknown` for each applicable time or estimate that is missing."""
+    is_domain_unreachable, link = view.HasField("last_known"), view.link
+    if not is_domain_unreachable and not view.HasField("link"):
         return
-    is_away = not is_cut_off and not is_linked(link)
-    elsewhere = f"only the leader of {domain} measures it, and does not record it"
-    if not view.HasField("last_seen_time") and not is_away:
-        view.unknown["last_seen_time"] = f"{elsewhere}; last_heartbeat_time may be much older"
+    is_offline = not is_domain_unreachable and not is_linked(link)
+    leader_only_reason = f"only available from the leader of {domain}, which does not replicate it"
+    if not view.HasField("last_seen_time") and not is_offline:
+        view.unknown["last_seen_time"] = (
+            f"{leader_only_reason}; last_heartbeat_time may be much older"
+        )
     if not view.quality.HasField("rtt"):
-        why = "it is not measured yet" if view.HasField("last_seen_time") else elsewhere
-        view.unknown["quality.rtt"] = "the node is not linked" if is_away else why
-    if is_cut_off:
-        why = f"the present state of {domain} is not known here"
-        view.unknown["sync_debt.estimated_duration"] = why
+        reason = "not measured yet" if view.HasField("last_seen_time") else leader_only_reason
+        view.unknown["quality.rtt"] = "the node is not connected" if is_offline else reason
+    if is_domain_unreachable:
+        reason = f"this controller does not have the current state of {domain}"
+        view.unknown["sync_debt.estimated_duration"] = reason
         if not view.HasField("return_eta"):
-            view.unknown["return_eta"] = why
+            view.unknown["return_eta"] = reason
         if not view.HasField("next_sync_time"):
-            view.unknown["next_sync_time"] = (
-                "a link on the way is down or overdue, or has no schedule"
-            )
-    elif is_away:
-        view.unknown["sync_debt.estimated_duration"] = "the node tells its backlog when it returns"
+            view.unknown["next_sync_time"] = "a link on the route is down, overdue or unscheduled"
+    elif is_offline:
+        view.unknown["sync_debt.estimated_duration"] = (
+            "the backlog is unknown until the node reconnects"
+        )
         if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED:
-            why = "is overdue" if link.HasField("return_time") else "has announced no return"
-            view.unknown["return_eta"] = f"the node {why}"
-    elif link.mode in _BEHIND and not view.sync_debt.HasField("estimated_duration"):
-        why = "no report has arrived yet" if view.HasField("last_seen_time") else elsewhere
-        view.unknown["sync_debt.estimated_duration"] = why
+            reason = (
+                "is overdue"
+                if link.HasField("return_time")
+                else "has not announced when it will reconnect"
+            )
+            view.unknown["return_eta"] = f"the node {reason}"
+    elif link.mode in _CATCHING_UP_MODES and not view.sync_debt.HasField("estimated_duration"):
+        reason = (
+            "no report has arrived yet" if view.HasField("last_seen_time") else leader_only_reason
+        )
+        view.unknown["sync_debt.estimated_duration"] = reason
 
 
-def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
-    """Fills the present state of the link, if a link state was recorded."""
+def fill_current_link(node: node_pb2.Node, freshness: Freshness) -> None:
+    """Populates a node's current link state and sync debt, if the node has a recorded link state."""
     view = node.connectivity
     if not view.HasField("link"):
         return
-    measured = fill_present_mode(node, freshness)
+    measurements = fill_current_mode(node, freshness)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
         set_duration(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
         _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
         return
-    if measured is not None and measured.linked and measured.rtt_s is not None:
-        view.quality.rtt.FromMicroseconds(int(measured.rtt_s * 1_000_000))
-    _fill_debt(view, view.link, measured, freshness.as_of_ms(node.domain), freshness, is_known=True)
+    if measurements is not None and measurements.linked and measurements.rtt_s is not None:
+        view.quality.rtt.FromMicroseconds(int(measurements.rtt_s * 1_000_000))
+    _fill_debt(
+        view, view.link, measurements, freshness.as_of_ms(node.domain), freshness, is_known=True
+    )
 
 
-def fill_present_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurements | None:
-    """Fills whether the recorded link state is still valid, the last contact, and when the node is expected back.
+def fill_current_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurements | None:
+    """Populates a node's last contact and expected reconnect time, and returns its live link measurements, if any.
 
-    Returns the measurements of its link, if it is valid and there are any.
+    If the node's domain is unreachable, moves the recorded link state to `last_known` and returns None.
     """
     view = node.connectivity
-    visits = node_schedule(view.link)
+    schedule = node_schedule(view.link)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
         view.last_known.CopyFrom(view.link)
         view.ClearField("link")
         set_time(view.unreachable_since_time, unreachable_since_ms)
-        # Whether a visit that was due has taken place is not known here.
-        if visits is not None and visits.next_ms > freshness.now_ms:
-            set_time(view.return_eta, visits.next_ms)
+        # Only show a future connection, because a past scheduled connection may or may not have happened.
+        if schedule is not None and schedule.next_ms > freshness.now_ms:
+            set_time(view.return_eta, schedule.next_ms)
         if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
             set_time(view.next_sync_time, next_sync_ms)
         return None
-    measured = freshness.measured(node.id)
-    if measured is not None and measured.last_seen_s is not None:
-        set_time(view.last_seen_time, freshness.wall_ms(measured.last_seen_s))
-    if visits is not None and not (measured and measured.linked):
-        set_time(view.return_eta, visits.next_ms)
-    return measured
+    measurements = freshness.measured(node.id)
+    if measurements is not None and measurements.last_seen_s is not None:
+        set_time(view.last_seen_time, freshness.wall_ms(measurements.last_seen_s))
+    if schedule is not None and not (measurements and measurements.linked):
+        set_time(view.return_eta, schedule.next_ms)
+    return measurements
 
 
 def _fill_debt(
     view: connectivity_pb2.Connectivity,
     link: connectivity_pb2.LinkState,
-    measured: LinkMeasurements | None,
+    measurements: LinkMeasurements | None,
     as_of_ms: int | None,
     freshness: Freshness,
     *,
     is_known: bool,
 ) -> None:
-    """Fills the sync debt: until when the data is complete, how much waits, and how long that will take."""
+    """Populates the sync debt: the last sync time, the backlog size and the estimated replay duration."""
     debt, now_ms, mode = view.sync_debt, freshness.now_ms, link.mode
     set_time(debt.as_of_time, freshness.known_ms)
-    backlog = recorded_backlog(link) if measured is None else measured.backlog
-    in_sync = mode in _LINKED and not backlog
-    synced_ms = _last_sync_ms(link, measured, as_of_ms, freshness, in_sync=in_sync)
+    backlog = recorded_backlog(link) if measurements is None else measurements.backlog
+    in_sync = mode in _LINKED_MODES and not backlog
+    synced_ms = _last_sync_ms(link, measurements, as_of_ms, freshness, in_sync=in_sync)
     if synced_ms is not None:
         set_time(view.last_sync_time, synced_ms)
         set_time(debt.last_sync_time, synced_ms)
         set_duration(debt.behind, 0 if in_sync and is_known else max(0, now_ms - synced_ms))
     debt.backlog.messages = backlog
-    debt.replay_required = is_known and mode in _BEHIND
-    if measured is None or not measured.replay_total:
+    debt.replay_required = is_known and mode in _CATCHING_UP_MODES
+    if measurements is None or not measurements.replay_total:
         return
-    debt.replayed_messages = measured.replay_done
-    if measured.replay_per_s:
-        remaining = measured.replay_total - measured.replay_done
-        duration_ms = int(remaining / measured.replay_per_s * 1000)
+    debt.replayed_messages = measurements.replay_done
+    if measurements.replay_per_s:
+        remaining = measurements.replay_total - measurements.replay_done
+        duration_ms = int(remaining / measurements.replay_per_s * 1000)
         set_duration(debt.estimated_duration, duration_ms)
         set_time(debt.replay_eta, now_ms + duration_ms)
 
 
 def _last_sync_ms(
     link: connectivity_pb2.LinkState,
-    measured: LinkMeasurements | None,
+    measurements: LinkMeasurements | None,
     as_of_ms: int | None,
     freshness: Freshness,
     *,
     in_sync: bool,
 ) -> int | None:
-    """Returns when all reports of the node were last known here, in milliseconds since the epoch; None if unknown."""
-    if measured is not None and measured.in_sync_s is not None:
-        return freshness.wall_ms(measured.in_sync_s)
+    """Returns when this controller last had all of the node's reports, in milliseconds since the epoch, or None if
+    unknown.
+    """
+    if measurements is not None and measurements.in_sync_s is not None:
+        return freshness.wall_ms(measurements.in_sync_s)
     if in_sync and as_of_ms is not None:
         return as_of_ms
-    is_offline = link.mode not in (*_LINKED, *_BEHIND)
+    is_offline = link.mode not in (*_LINKED_MODES, *_CATCHING_UP_MODES)
     if link.HasField("last_seen_time") and is_offline and not link.backlog_messages:
         return int(link.last_seen_time.ToMilliseconds())
     return None
 
 
 def recorded_backlog(link: connectivity_pb2.LinkState) -> int:
-    """Returns how many messages wait at a node, by its recorded link state. The few with which a node became LIVE
-    were sent at once, and no later event says so.
+    """Returns the number of messages queued on a node, according to its recorded link state.
+
+    Returns 0 for a LIVE node. Any small backlog that it had on becoming LIVE was sent immediately, but no event records
+    that.
     """
     return 0 if link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE else link.backlog_messages

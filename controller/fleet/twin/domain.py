@@ -1,4 +1,4 @@
-"""Composes `Domain`, a domain as clients see it. The sums over its nodes are computed in `controller/readmodel`."""
+"""Builds the `Domain` API resource. Aggregates over a domain's nodes are computed in `controller/readmodel`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from controller.fleet.domain_rules import (
 from controller.fleet.facts import (
     Facts,
     authority_in,
-    digest_of,
+    compute_resource_etag,
     effective_time,
     find_conflicted_aspects,
     is_retired,
@@ -37,18 +37,22 @@ from federation.writes.domains import strategy_of
 from federation.writes.transfers import authority_key
 from souverix.v1 import domain_pb2
 
-#: Aspects of a domain. The etag covers those that clients write.
+#: A domain's aspects. The etag covers only the aspects that clients write.
 ETAG_ASPECTS = (DOMAIN_SPEC, EXISTENCE)
 DOMAIN_ASPECTS = (*ETAG_ASPECTS, AUTHORITY)
 
 
 def domain_etag(facts: Facts, domain: str) -> str:
-    """Returns the etag of a domain. It changes with each write of the domain's spec or existence."""
-    return digest_of(facts, siblings_by_key(facts, domain, f"domains/{domain}", ETAG_ASPECTS))
+    """Returns a domain's etag, which changes whenever its spec or existence is written."""
+    return compute_resource_etag(
+        facts, siblings_by_key(facts, domain, f"domains/{domain}", ETAG_ASPECTS)
+    )
 
 
 def authority_etag(facts: Facts, domain: str) -> str:
-    """Returns an etag that changes with each authority record of a domain. The record of the root is its genesis."""
+    """Returns an etag that changes with every authority record of a domain. The root's initial record is its
+    genesis.
+    """
     keys: list[Key] = [authority_key(domain), Key(domain, f"domains/{domain}", GENESIS)]
     for key in keys:
         winner = facts.winner(key)
@@ -57,9 +61,11 @@ def authority_etag(facts: Facts, domain: str) -> str:
     return ""
 
 
-def is_known(facts: Facts, domain: str) -> bool:
-    """Tells whether a domain is known here, and neither deleted nor retired. A domain without an existence event counts
-    as existing: the root domain never has one, and for other domains it may not have arrived yet.
+def is_known_domain(facts: Facts, domain: str) -> bool:
+    """Returns whether a domain is known to this controller and is neither deleted nor retired.
+
+    A domain with no existence event is assumed to exist. The root never has that event, and for other domains it may
+    not have arrived yet.
     """
     if domain not in state_of(facts).authority.records:
         key = Key(domain, f"domains/{domain}", AUTHORITY)
@@ -75,42 +81,46 @@ def tree_sort_key(state: FederationState, domain: str) -> str:
 
 
 def check_domain(facts: Facts, domain: str) -> None:
-    """Raises `NotFound` if the domain is deleted, retired or not known here."""
+    """Raises `NotFound` if the domain is deleted, retired or unknown to this controller."""
     if is_retired(facts, domain):
         raise NotFound(
-            f"domain {domain} is retired; only its audit entries can be read, and its state as of an earlier time",
+            f"domain {domain} is retired; only its audit log and historical state can be read",
             domain=domain,
         )
-    if not is_known(facts, domain):
+    if not is_known_domain(facts, domain):
         raise NotFound(
-            f"domain {domain} is deleted, or nothing of it is known here; ask the controller of its parent",
+            f"domain {domain} not found; it was deleted or is unknown to this controller, so try its "
+            "parent's controller",
             domain=domain,
         )
 
 
 def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
-    """Yields the nodes that live in the domain itself, not below it, in no particular order. With committed state,
-    nodes that are not in memory are read but not kept there.
+    """Yields the nodes directly in a domain, excluding subdomains, in no particular order.
+
+    When reading committed state, evicted nodes are loaded without being cached.
     """
     state = state_of(facts)
-    read: Facts = StateScan(state) if facts is state else facts
+    reader: Facts = StateScan(state) if facts is state else facts
     for subject in state.subjects_of(domain, "nodes"):
         if not may_have_flags(state, domain, subject, IS_HOME):
             continue
-        node_at = find_node(read, subject, within=domain)
+        node_at = find_node(reader, subject, within=domain)
         if node_at is not None and node_at.home.domain == domain:
             yield node_at
 
 
 def live_subtree(facts: Facts, domain: str) -> list[str]:
-    """Returns the domain and all domains below it that are not deleted, parents first."""
+    """Returns the domains in a subtree that have not been deleted, parents first."""
     return [
-        below for below in state_of(facts).authority.subtree_of(domain) if is_known(facts, below)
+        descendant
+        for descendant in state_of(facts).authority.subtree_of(domain)
+        if is_known_domain(facts, descendant)
     ]
 
 
 def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb2.Domain:
-    """Returns a domain without the sums over its nodes."""
+    """Builds a `Domain` resource without its node aggregates."""
     table, subject = authority_in(facts), f"domains/{domain}"
     record = authority_key(domain).read(facts) or table.record_of(domain)
     resource = domain_pb2.Domain(
@@ -132,7 +142,7 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
         resource.authority.record.CopyFrom(record)
         resource.authority.term_path.extend(table.term_of(domain))
         resource.authority.etag = authority_etag(facts, domain)
-    retirements = (retirement_key(each).read(facts) for each in resource.path)
+    retirements = (retirement_key(ancestor).read(facts) for ancestor in resource.path)
     if (retirement := next(filter(None, retirements), None)) is not None:
         resource.retirement.CopyFrom(retirement)
     else:

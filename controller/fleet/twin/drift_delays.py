@@ -12,7 +12,7 @@ from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
 from controller.fleet.rollouts.gates import levels_for, why_changed
-from controller.fleet.twin.compliance import sources_of_differences
+from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
 from souverix.v1 import drift_pb2
@@ -55,7 +55,7 @@ def _causes(
     That is the source of the desired value, or else the source that withdraws the assigned value. If neither is behind,
     the change is indirect, such as the end of a removal, and all policies are named.
     """
-    desired, assigned = (sources_of_differences(s, waiting) for s in (node.desired, node.effective))
+    desired, assigned = (find_drift_sources(s, waiting) for s in (node.desired, node.effective))
     for each in waiting:
         if isinstance(each.detail, FieldDifference) and each.detail.desired is None:
             desired[each.field] = assigned[each.field] & behind or desired[each.field]

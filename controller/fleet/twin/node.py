@@ -15,7 +15,7 @@ from controller.fleet.facts import (
     Home,
     Winners,
     authority_in,
-    digest_of,
+    compute_resource_etag,
     effective_ms,
     exists,
     find_conflicted_aspects,
@@ -33,7 +33,7 @@ from controller.fleet.twin.component_views import (
     reported_version,
 )
 from controller.fleet.twin.connectivity import (
-    fill_present_link,
+    fill_current_link,
     fill_recorded_link,
     reported_until_ms,
 )
@@ -188,7 +188,7 @@ def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
 
 def node_etag(facts: Facts, domain: str, subject: str) -> str:
     """Returns the etag of a node. It changes with each client write to the node."""
-    return digest_of(facts, siblings_by_key(facts, domain, subject, WRITABLE_ASPECTS))
+    return compute_resource_etag(facts, siblings_by_key(facts, domain, subject, WRITABLE_ASPECTS))
 
 
 def compose_node(facts: Facts, node_at: NodeAt, freshness: Freshness) -> node_pb2.Node:
@@ -217,7 +217,7 @@ def fill_written(
     node.name = node_at.subject
     node.id = node_at.node_id
     node.domain = node_at.home.domain
-    node.etag = digest_of(facts, values[: len(WRITABLE_ASPECTS)])
+    node.etag = compute_resource_etag(facts, values[: len(WRITABLE_ASPECTS)])
     node.placement_epoch = node_at.home.epoch
     disputed = find_conflicted_aspects(facts, values)
     if node_at.home.disputed and PLACEMENT not in disputed:
@@ -238,7 +238,7 @@ def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness:
         set_time(node.as_of_time, as_of_ms)
     node.restricted_data.extend(freshness.restricted_data(node.domain))
     fill_attestation(node, winners, freshness.now_ms)
-    fill_present_link(node, freshness)
+    fill_current_link(node, freshness)
     _fill_last_contact(node, facts, winners, freshness)
     fill_authority(node.authority, facts, node.domain, winners.get(DESIRED_STATE))
 

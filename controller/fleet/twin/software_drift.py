@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.installed import DAMAGED, Installed, Match, compare_content
+from controller.fleet.supply.installed import (
+    CORRUPT_DIGEST,
+    ContentMatch,
+    InstalledComponent,
+    compare_content,
+)
 from souverix.v1 import drift_pb2
 from souverix.versions import version_difference
 
@@ -25,13 +30,13 @@ class SoftwareDifference(NamedTuple):
 
 
 def software_difference(
-    supply_policy: AdmissionPolicy, domain: str, desired: str, installed: Installed
+    supply_policy: AdmissionPolicy, domain: str, desired: str, installed: InstalledComponent
 ) -> SoftwareDifference:
     """Compares a component of a node in a domain with the version `desired`."""
     if (difference := version_difference(desired, installed.version)) is not None:
         return SoftwareDifference(*difference, installed.version)
     match = compare_content(supply_policy, domain, installed._replace(version=desired)).match
-    if match is not Match.OTHER:
-        return SoftwareDifference(is_content_unknown=match is Match.UNKNOWN)
-    impact = "damaged" if installed.digest == DAMAGED else "other_content"
+    if match is not ContentMatch.OTHER:
+        return SoftwareDifference(is_content_unknown=match is ContentMatch.UNKNOWN)
+    impact = "damaged" if installed.digest == CORRUPT_DIGEST else "other_content"
     return SoftwareDifference(drift_pb2.DRIFT_SEVERITY_HIGH, impact, installed.digest)

@@ -8,16 +8,16 @@ from controller.fleet.supply.admission_policy import (
     VERSION_NOT_PROVED,
     AdmissionPolicy,
 )
-from controller.fleet.supply.certificates import chain_of
-from controller.fleet.supply.hardware import hardware_of
+from controller.fleet.supply.certificates import describe_chain
+from controller.fleet.supply.hardware import effective_hardware
 from controller.fleet.supply.installed import (
-    DAMAGED,
-    Installed,
+    CORRUPT_DIGEST,
+    InstalledComponent,
     compare_content,
-    installed_on,
-    verdict_on,
+    list_installed_components,
+    verify_component,
 )
-from controller.fleet.supply.platforms import sbom_for
+from controller.fleet.supply.platforms import select_sbom
 from controller.fleet.twin.component_views import (
     viewed_component,
 )
@@ -30,7 +30,7 @@ SIGNATURE_DIGITS: Final = 32
 def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     """Fills the data of the artifacts that match the software and the firmware that the node reports."""
     _fill_firmware(node, supply_policy)
-    for installed in installed_on(node.actual_state):
+    for installed in list_installed_components(node.actual_state):
         _fill_component(node, supply_policy, installed)
 
 
@@ -41,25 +41,25 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     firmware = node.supply_chain.firmware
     firmware.version = version
     firmware.baseline_version = hardware.firmware_baseline
-    model = hardware_of(node.spec, node.inventory).model
+    model = effective_hardware(node.spec, node.inventory).model
     artifact = supply_policy.firmware(node.domain, version, model) if version else None
     if artifact is None:
         return
     firmware.artifact, spec, verdict = artifact
     if any(each.valid and each.evidence == "payload_signature" for each in verdict.findings):
         firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
-        firmware.signature_chain.extend(chain_of(spec.payload_signature.certificates))
+        firmware.signature_chain.extend(describe_chain(spec.payload_signature.certificates))
     if provenance := _provenance_in(verdict):
         firmware.provenance, firmware.provenance_ref = provenance, firmware.artifact
 
 
 def _fill_component(
-    node: node_pb2.Node, supply_policy: AdmissionPolicy, installed: Installed
+    node: node_pb2.Node, supply_policy: AdmissionPolicy, installed: InstalledComponent
 ) -> None:
     name, version, digest = installed
     component = node.supply_chain.components.add(name=name, version=version)
-    component.verdict, component.reason = verdict_on(supply_policy, node.domain, installed)
-    if digest == DAMAGED:
+    component.verdict, component.reason = verify_component(supply_policy, node.domain, installed)
+    if digest == CORRUPT_DIGEST:
         damage = (each.damage for each in node.actual_state.components if each.name == name)
         component.reason = f"its files are damaged: {next(damage)}"
     else:
@@ -72,7 +72,7 @@ def _fill_component(
     content = compare_content(supply_policy, node.domain, installed).content
     if content is None:  # What the artifact says need not be true of this node.
         return
-    sbom = sbom_for(spec, content)
+    sbom = select_sbom(spec, content)
     component.sbom_hash = sbom.digest
     if coverage.is_verified:
         component.signer = next((f.signer for f in verdict.findings if f.valid and f.signer), "")

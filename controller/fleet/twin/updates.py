@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.installed import installed_on, verdict_on
+from controller.fleet.supply.installed import list_installed_components, verify_component
 from souverix.known_good import good_state_of
 from souverix.v1 import drift_pb2, node_pb2, observation_pb2
 from souverix.v1.supply_chain_pb2 import COMPONENT_VERDICT_VERIFIED
@@ -64,8 +64,8 @@ def _caveats(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> Iterable[st
     for each in good.components:
         state.components.add(name=each.name, version=each.version, digest=each.digest)
     if any(
-        verdict_on(supply_policy, node.domain, installed)[0] != COMPONENT_VERDICT_VERIFIED
-        for installed in installed_on(state)
+        verify_component(supply_policy, node.domain, installed)[0] != COMPONENT_VERDICT_VERIFIED
+        for installed in list_installed_components(state)
     ):
         yield "not all of its software is verified"
     if good.is_last_report and node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING:

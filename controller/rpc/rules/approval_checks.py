@@ -15,8 +15,8 @@ from controller.fleet.domain_rules import domains_requiring_approval, find_appro
 from controller.fleet.facts import Facts, exists, resource_name, state_of
 from controller.fleet.revisions.history import histories_along
 from controller.fleet.rollouts.jobs import Job, job_of
-from controller.fleet.supply.admitted_content import names_software
-from controller.fleet.supply.release_index import covers
+from controller.fleet.supply.admitted_content import specifies_software
+from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
@@ -70,7 +70,7 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
 
 def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Rejects a command that specifies a version, payload or updater. Raises `WrongState`."""
-    if names_software(change.written.action) and (
+    if specifies_software(change.written.action) and (
         approval_domain := _approval_domain(change, change.key.domain)
     ):
         raise _approval_required_error(
@@ -89,7 +89,7 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
         for revision in filter(None, (history.current, history.stable)):
             is_protected = revision.is_under_review or _approval_domain(change, change.key.domain)
             if is_protected and any(
-                covers(new, component.target_version, name)
+                matches_version(new, component.target_version, name)
                 and revision.record.release_digests.get(name) != new.digest
                 for name, component in revision.spec.components.items()
             ):
@@ -142,7 +142,7 @@ def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
             job = job_of(facts, resource_name(owner, subject))
             if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
                 continue
-            if job.marks.approval is not None and names_software(job.spec.action):
+            if job.marks.approval is not None and specifies_software(job.spec.action):
                 yield job
 
 

@@ -20,7 +20,7 @@ from controller.fleet.desired.software import (
 from controller.fleet.facts import exists
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.revisions.history import PolicyHistory
-from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.supply.admitted_content import specifies_software
 from controller.replica.node_rules import (
     OPERATE,
     POLICIES,
@@ -62,7 +62,7 @@ def permissions_to_run(action: command_pb2.Action) -> Permissions:
     configures = apply.policy or any(
         each.HasField("document") for each in apply.components.values()
     )
-    return (POLICIES if configures else ()) + _versions_if(names_software(action))
+    return (POLICIES if configures else ()) + _versions_if(specifies_software(action))
 
 
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:

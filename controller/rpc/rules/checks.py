@@ -17,7 +17,7 @@ from controller.fleet.lifecycle.stages import (
     allowed_transitions,
     get_lifecycle_stage,
 )
-from controller.fleet.twin.domain import check_domain, is_known, nodes_in
+from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.fleet.vertices import DOMAINS, NODES, ends_of
 from controller.replica.node_rules import require_node
 from controller.rpc.rules.change import FactChange
@@ -128,7 +128,7 @@ def check_domain_existence(change: FactChange[domain_pb2.DomainSpec]) -> None:
         change.key.domain,
         (change.old if change.old and not change.new else change.written).parent,
     )
-    if is_known(change.before, domain) == is_known(change.after, domain):
+    if is_known_domain(change.before, domain) == is_known_domain(change.after, domain):
         return
     check_domain(change.after, parent)
     change.require(Role.DOMAIN_ADMIN, parent, "creating or deleting a domain")
@@ -143,7 +143,7 @@ def check_domain_existence(change: FactChange[domain_pb2.DomainSpec]) -> None:
 
 def _check_empty(facts: Facts, domain: str) -> None:
     below = state_of(facts).authority.children_of(domain)
-    children = [child for child in below if is_known(facts, child)]
+    children = [child for child in below if is_known_domain(facts, child)]
     if children:
         raise WrongState(
             f"domain {domain} still holds domain {children[0]}; delete what is below it first",

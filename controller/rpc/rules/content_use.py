@@ -13,8 +13,8 @@ from controller.fleet.facts import resource_name
 from controller.fleet.revisions.approvals import related_domains
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.rollouts.jobs import job_of
-from controller.fleet.supply.platforms import contents_of, payloads_of
-from controller.fleet.supply.release_index import Claim, ReleaseIndex, covers
+from controller.fleet.supply.platforms import release_contents, required_payloads
+from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
 from controller.fleet.twin.domain import live_subtree, nodes_in
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -28,7 +28,7 @@ from federation.state.state import FederationState
 from souverix.v1 import command_pb2
 
 
-def use_of_release(state: FederationState, release: Claim) -> str:
+def use_of_release(state: FederationState, release: VersionClaim) -> str:
     """Describes a policy revision, job or node in the release's subtree that needs it. Empty if there is none."""
     domains = live_subtree(state, release.domain)
     uses = (find(state, domains, release) for find in (_policies, _jobs, _nodes, _assignments))
@@ -43,7 +43,10 @@ def use_of_payload(state: FederationState, own_domain: str, digest: str) -> str:
         for domain in dict.fromkeys((*index.path(own_domain), *live_subtree(state, own_domain)))
         for artifact in index.all_artifacts(domain)
         if needle in artifact.write.raw
-        and any(digest in payloads_of(content) for content in contents_of(artifact.write.body()))
+        and any(
+            digest in required_payloads(content)
+            for content in release_contents(artifact.write.body())
+        )
     ]
     for artifact in artifacts:
         if artifact.exists:
@@ -55,7 +58,7 @@ def use_of_payload(state: FederationState, own_domain: str, digest: str) -> str:
     return ""
 
 
-def _policies(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
+def _policies(state: FederationState, domains: list[str], release: VersionClaim) -> Iterator[str]:
     for history in chain.from_iterable(histories_in(state, each) for each in domains):
         for revision in history.with_releases:
             if _names(revision.spec, release):
@@ -63,7 +66,7 @@ def _policies(state: FederationState, domains: list[str], release: Claim) -> Ite
                 yield f"{earlier}{history.name} declares version {release.version}"
 
 
-def _jobs(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
+def _jobs(state: FederationState, domains: list[str], release: VersionClaim) -> Iterator[str]:
     for domain in domains:
         for subject in state.subjects_of(domain, "jobs"):
             job = job_of(state, resource_name(domain, subject))
@@ -71,7 +74,7 @@ def _jobs(state: FederationState, domains: list[str], release: Claim) -> Iterato
                 yield f"{job.name} declares version {release.version}"
 
 
-def _nodes(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
+def _nodes(state: FederationState, domains: list[str], release: VersionClaim) -> Iterator[str]:
     facts, needle = StateScan(state), release.version.encode()
     for domain in domains:
         for node in nodes_in(facts, domain):
@@ -80,13 +83,17 @@ def _nodes(state: FederationState, domains: list[str], release: Claim) -> Iterat
             # The version appears literally in the events, so only those that contain it need decoding.
             if not any(each is not None and needle in each.raw for each in (desired, actual)):
                 continue
-            if actual and any(covers(release, c.version, c.name) for c in actual.body().components):
+            if actual and any(
+                matches_version(release, c.version, c.name) for c in actual.body().components
+            ):
                 yield f"{node.subject} runs version {release.version}"
             if desired and _names(desired.body(), release):
                 yield f"{node.subject} is to run version {release.version}"
 
 
-def _assignments(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
+def _assignments(
+    state: FederationState, domains: list[str], release: VersionClaim
+) -> Iterator[str]:
     """Finds nodes that pin a revision which their policy's history no longer retains, or would roll back to one."""
     facts = StateScan(state)
     # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
@@ -96,13 +103,13 @@ def _assignments(state: FederationState, domains: list[str], release: Claim) -> 
         for node in nodes_in(facts, domain):
             writes = facts.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
             if any(needle in each.raw for each in writes for needle in needles) and any(
-                covers(release, version, name)
+                matches_version(release, version, name)
                 for name, version in assignments.of(node.subject).releases()
             ):
                 yield f"{node.subject} has version {release.version} in its present or previous assignment"
 
 
-def _revisions_naming(facts: StateScan, release: Claim) -> Iterator[str]:
+def _revisions_naming(facts: StateScan, release: VersionClaim) -> Iterator[str]:
     for owner in related_domains(facts, release.domain):
         for subject in facts.state.subjects_of(owner, "revisions"):
             record = POLICY_REVISION.read(facts, owner, subject)
@@ -110,8 +117,8 @@ def _revisions_naming(facts: StateScan, release: Claim) -> Iterator[str]:
                 yield subject.partition(".")[2]
 
 
-def _names(declared: StateDeclaration | command_pb2.ApplyConfig, release: Claim) -> bool:
+def _names(declared: StateDeclaration | command_pb2.ApplyConfig, release: VersionClaim) -> bool:
     return any(
-        covers(release, declared.components[name].target_version, name)
+        matches_version(release, declared.components[name].target_version, name)
         for name in declared.components
     )

@@ -36,7 +36,7 @@ from controller.fleet.enrollment.hardware import entry_node_spec
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import histories_in, history_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.release_index import covers
+from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.domain import live_subtree
 from controller.readmodel.node_samples import samples_for
 from controller.rpc.rules.change import FactChange
@@ -141,7 +141,7 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
         return
     for node in _governed_in_any_revision(change):
         for version, component in node.versions():
-            if covers(new, version, component) and new.digest not in supply_policy.digests(
+            if matches_version(new, version, component) and new.digest not in supply_policy.digests(
                 node.policy.domain, version, component
             ):
                 _require_operator(change, node.policy)

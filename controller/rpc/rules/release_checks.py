@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from controller.fleet.facts import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import contents_of, name_of
-from controller.fleet.supply.release_index import Claim, claim_subject
+from controller.fleet.supply.platforms import format_platform, release_contents
+from controller.fleet.supply.release_index import VersionClaim, claim_subject
 from controller.rpc.rules.change import FactChange
 from controller.rpc.rules.content_use import use_of_release
 from federation.errors import WrongState
@@ -92,15 +92,19 @@ def _record_claim(change: FactChange, spec: ArtifactSpec) -> None:
         change.context.write(domain, subject, RELEASE_CLAIM, claim)
 
 
-def _claim_of(change: FactChange, spec: ArtifactSpec) -> Claim:
-    return Claim(change.key.domain, spec.component, spec.version, spec.digest)
+def _claim_of(change: FactChange, spec: ArtifactSpec) -> VersionClaim:
+    return VersionClaim(change.key.domain, spec.component, spec.version, spec.digest)
 
 
 def _release(spec: ArtifactSpec) -> tuple[tuple[object, ...], dict[str, tuple[str, ...]]]:
     """Returns what is immutable in an artifact: its identity, and its contents by platform."""
     contents = {
-        name_of(each.platform): (each.digest, each.image_id, *(p.digest for p in each.payloads))
-        for each in contents_of(spec)
+        format_platform(each.platform): (
+            each.digest,
+            each.image_id,
+            *(p.digest for p in each.payloads),
+        )
+        for each in release_contents(spec)
     }
     return (spec.kind, spec.component, spec.version, spec.digest), contents
 

@@ -15,8 +15,8 @@ from controller.fleet.desired.release_review import (
 )
 from controller.fleet.facts import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import names_software
-from controller.fleet.supply.platforms import contents_of, sbom_for
+from controller.fleet.supply.admitted_content import specifies_software
+from controller.fleet.supply.platforms import release_contents, select_sbom
 from controller.fleet.supply.trust import effective_policy
 from controller.rpc.rules.change import FactChange
 from controller.rpc.rules.revision_checks import history_before
@@ -71,7 +71,7 @@ def check_versions(change: FactChange[Any]) -> None:
 
 def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
     """Rejects a new command or job that names a version."""
-    if change.old is None and names_software(change.written.action) and _has_limit(change):
+    if change.old is None and specifies_software(change.written.action) and _has_limit(change):
         supply_policy, domain = _supply_policy(change), change.key.domain
         versions = requested_versions(supply_policy, domain, change.written.action)
         _check(change, resolve_releases(supply_policy, domain, versions))
@@ -93,7 +93,7 @@ def _check(change: FactChange, releases: Iterable[ReviewedRelease], suffix: str 
 
 def _sboms_of(spec: artifact_pb2.ArtifactSpec) -> set[bytes]:
     """Returns whole references: one with other chunks or another size may be unreadable."""
-    sboms = (sbom_for(spec, content) for content in contents_of(spec))
+    sboms = (select_sbom(spec, content) for content in release_contents(spec))
     return {each.SerializeToString(deterministic=True) for each in sboms if each.digest}
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import names_software, why_not_admitted
+from controller.fleet.supply.admitted_content import admission_rejection_reason, specifies_software
 from controller.rpc.rules.change import FactChange
 from federation.errors import NotVerified
 from souverix.internal.v1 import facts_pb2
@@ -16,9 +16,9 @@ from souverix.v1 import job_pb2
 
 def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
     """Rejects a command or job with a version or payload that its domain does not admit. Raises `NotVerified`."""
-    if change.new is not None and names_software(change.new.action):
+    if change.new is not None and specifies_software(change.new.action):
         domain, apply = change.key.domain, change.new.action.apply_config
-        if reason := why_not_admitted(_supply_policy(change), domain, apply):
+        if reason := admission_rejection_reason(_supply_policy(change), domain, apply):
             raise NotVerified(reason, domain=domain)
 
 

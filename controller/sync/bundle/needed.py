@@ -18,7 +18,12 @@ from controller.fleet.desired.effective import (
 from controller.fleet.facts import exists
 from controller.fleet.revisions.history import histories_along
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import content_for, contents_of, payloads_of, platform_of
+from controller.fleet.supply.platforms import (
+    read_node_platform,
+    release_contents,
+    required_payloads,
+    select_content,
+)
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import ARTIFACT
 from federation.state.scan import StateScan
@@ -120,7 +125,7 @@ async def payloads_for_undo(state: FederationState, root_domain: str) -> dict[st
         digest: user
         for each, user in wanted.items()
         for content in _contents(supply_policy, each)
-        for digest in payloads_of(content.of_platform)
+        for digest in required_payloads(content.of_platform)
     }
 
 
@@ -144,7 +149,7 @@ async def _nodes(
             await asyncio.sleep(0)
             facts = StateScan(state)
             assignments = Assignments(facts, domain, supply_policy)
-        platform = platform_of(facts, domain, subject)
+        platform = read_node_platform(facts, domain, subject)
         yield assignments.of(subject), _Machine(platform.architecture, platform.hardware_model)
 
 
@@ -163,8 +168,8 @@ def _contents(supply_policy: AdmissionPolicy, wanted: _Wanted) -> Iterator[Conte
     for artifact in supply_policy.release_artifacts(domain, version, component):
         spec = artifact.write.body()
         if not machine.architecture:
-            yield from (Content(spec, one) for one in contents_of(spec))
-        elif content := content_for(spec, release_pb2.Platform(**machine._asdict())):
+            yield from (Content(spec, one) for one in release_contents(spec))
+        elif content := select_content(spec, release_pb2.Platform(**machine._asdict())):
             yield Content(spec, content)
             break
 

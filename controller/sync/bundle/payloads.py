@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from controller.fleet.supply.platforms import payloads_of
+from controller.fleet.supply.platforms import required_payloads
 from controller.replica.owners import ContentClaim
 from controller.sync.bundle.needed import Content
 from federation.errors import NotFound
@@ -38,7 +38,7 @@ class PayloadChoice:
 
 def payloads_in(contents: Iterable[Content]) -> set[str]:
     """Returns the digests of all payloads that some contents consist of."""
-    return {digest for content in contents for digest in payloads_of(content.of_platform)}
+    return {digest for content in contents for digest in required_payloads(content.of_platform)}
 
 
 def images_of(
@@ -50,11 +50,11 @@ def images_of(
         (release.digest, content.digest): release_pb2.ImagePayloads(
             digest=release.digest,
             architecture=content.platform.architecture,
-            payloads=payloads_of(content),
+            payloads=required_payloads(content),
             release=f"{release.component} {release.version}",
         )
         for release, content in contents
-        if content.image_id and not chosen.isdisjoint(payloads_of(content))
+        if content.image_id and not chosen.isdisjoint(required_payloads(content))
     }
     return list(images.values())
 

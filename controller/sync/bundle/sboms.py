@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from controller.fleet.supply.platforms import contents_of, sbom_for
+from controller.fleet.supply.platforms import release_contents, select_sbom
 from controller.sync.content.sboms import SbomExchange, may_send
 from controller.sync.content.stored_sboms import DeclaredSbom, artifacts_of, declared_sbom
 from federation.events.identifiers import Lane, StreamId
@@ -47,7 +47,7 @@ def _unasked(
         for write in artifacts_of(scope.state, domain):
             is_new = write.sequence > held.get(StreamId(domain, write.origin, Lane.STATE), 0)
             spec = write.body()
-            for content in contents_of(spec):
-                reference = sbom_for(spec, content)
+            for content in release_contents(spec):
+                reference = select_sbom(spec, content)
                 if reference.digest and (content.digest in payloads or (is_for_parent and is_new)):
                     yield DeclaredSbom.of(domain, reference)

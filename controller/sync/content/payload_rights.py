@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
-from controller.fleet.supply.content_rights import may_have
+from controller.fleet.supply.content_rights import can_access_content
 from controller.replica.owners import ContentClaim, OwnerIndex
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
@@ -39,7 +39,7 @@ class PayloadRights:
         if digest in self.public:
             return True
         owners = await self.owners.of(digest)
-        return may_have(self._state, self._own_domain, readers, digest, owners)
+        return can_access_content(self._state, self._own_domain, readers, digest, owners)
 
     async def check(self, readers: Collection[str], digest: str) -> None:
         """Raises `PayloadError` unless one of some domains may have a payload; and `OSError`.

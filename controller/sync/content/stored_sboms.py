@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from controller.fleet.facts import exists
-from controller.fleet.supply.content_rights import MAX_SBOM_BYTES, may_have
+from controller.fleet.supply.content_rights import MAX_SBOM_BYTES, can_access_content
 from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
@@ -78,7 +78,9 @@ async def read_stored(replica: Replica, blobs: BlobStore, sbom: DeclaredSbom) ->
     own_domain, readers = replica.config.controller.domain, state.authority.subtree_of(sbom.domain)
     owners = await uploaded.of(sbom.digest)
     # Without an owner it can only be the blob of a node.
-    is_uploaded = bool(owners) and may_have(state, own_domain, readers, sbom.digest, owners)
+    is_uploaded = bool(owners) and can_access_content(
+        state, own_domain, readers, sbom.digest, owners
+    )
     if not is_uploaded and await uploaded.unproven(
         ContentClaim(sbom.domain, c) for c in sbom.chunks
     ):

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from controller.fleet.facts import digest_of, siblings_by_key
+from controller.fleet.facts import compute_resource_etag, siblings_by_key
 from federation.errors import CorruptStore
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -39,7 +39,7 @@ def etags(state: FederationState) -> dict[tuple[str, str], str]:
     for (domain, _), subjects in state.table.subjects.items():
         for subject in subjects:
             aspects = sorted(state.table.peek(domain, subject))
-            found[domain, subject] = digest_of(
+            found[domain, subject] = compute_resource_etag(
                 state, siblings_by_key(state, domain, subject, aspects)
             )
     return found

@@ -18,7 +18,7 @@ from controller.features.advisories.fixes.releases import (
 from controller.features.advisories.fixes.selection import Affected, needs_attention
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import content_for, name_of, platform_of
+from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
 from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, release_pb2
 from souverix.versions import is_downgrade
@@ -139,10 +139,10 @@ class Offers:
             distinct.update(self._platform(affected.domain, row) for row in rows)
             await asyncio.sleep(0)
         known = (release_pb2.Platform(architecture=a, hardware_model=m) for a, m in distinct if a)
-        return sorted(name_of(each) for each in known if content_for(spec, each) is None)
+        return sorted(format_platform(each) for each in known if select_content(spec, each) is None)
 
     def _platform_of(self, domain: str, row: int) -> tuple[str, str]:
-        platform = platform_of(self._state, domain, f"nodes/{self._id_of(row)}")
+        platform = read_node_platform(self._state, domain, f"nodes/{self._id_of(row)}")
         return platform.architecture, platform.hardware_model
 
     async def _findings(self, release: ReviewedRelease) -> ReleaseFindings:

@@ -25,8 +25,8 @@ from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.advisories.vex.products import Product, product_of
 from controller.features.supply.sboms.exposure import NO_SBOM, NOT_READ
 from controller.features.supply.sboms.index import LiveSboms
-from controller.fleet.supply.installed import Installed
-from controller.fleet.supply.platforms import contents_of, installed_digest, sbom_for
+from controller.fleet.supply.installed import InstalledComponent
+from controller.fleet.supply.platforms import installed_digest, release_contents, select_sbom
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.sync.content.stored_sboms import DeclaredSbom
@@ -98,7 +98,9 @@ class LiveMatches:
         """Returns a survey of the nodes in some rows of the columns."""
         product = functools.cache(self._product)
 
-        def releases_of(domain: str, on_node: Sequence[Installed]) -> Iterator[tuple[int, Place]]:
+        def releases_of(
+            domain: str, on_node: Sequence[InstalledComponent]
+        ) -> Iterator[tuple[int, Place]]:
             for installed in on_node:
                 running = self._sboms.running(domain, installed)
                 _, artifact, version, sbom = running.release
@@ -118,8 +120,8 @@ class LiveMatches:
         """
         await self._feeds.loaded.wait()
         owner, contents = declared_in or artifact.split("/")[1], []
-        for content in contents_of(spec):
-            sbom = sbom_for(spec, content)
+        for content in release_contents(spec):
+            sbom = select_sbom(spec, content)
             document = NOT_READ if sbom.digest else NO_SBOM
             if sbom.digest and self._feeds.current:
                 document = await self._sboms.release_number(DeclaredSbom.of(owner, sbom))

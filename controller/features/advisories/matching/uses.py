@@ -11,7 +11,7 @@ import numpy as np
 from controller.features.advisories.matching.postings import Numbers
 from controller.features.advisories.vex.products import HOST, Product
 from controller.features.supply.sboms.exposure import NodeDocuments
-from controller.fleet.supply.installed import Installed
+from controller.fleet.supply.installed import InstalledComponent
 from controller.readmodel.columns import NodeColumns
 
 #: Groups of nodes whose releases are looked up before other tasks may run. One takes some microseconds.
@@ -57,7 +57,7 @@ async def node_uses(
     columns: NodeColumns,
     documents: NodeDocuments,
     rows: Numbers,
-    releases_of: Callable[[str, tuple[Installed, ...]], Iterable[tuple[int, Place]]],
+    releases_of: Callable[[str, tuple[InstalledComponent, ...]], Iterable[tuple[int, Place]]],
 ) -> Uses:
     """Returns the uses on the nodes in some rows, as they are at the call.
 

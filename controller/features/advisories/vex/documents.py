@@ -18,7 +18,7 @@ from controller.features.advisories.vex.openvex import read_openvex
 from controller.features.advisories.vex.statements import Statement, malformed
 from controller.features.supply.signatures import Signed, signers_of
 from controller.fleet.supply.certificates import MAX_CHAIN
-from controller.fleet.supply.trust import Trust
+from controller.fleet.supply.trust import SupplyTrust
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.evidence.documents import BadDocument, read_json
@@ -84,7 +84,7 @@ def read_document(spec: vex_pb2.VexDocumentSpec) -> Document:
     return Document(envelope, format_name, statements, frozenset(subjects))
 
 
-def verify_document(spec: vex_pb2.VexDocumentSpec, trust: Trust, now_ms: int) -> Verdict:
+def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: int) -> Verdict:
     """Returns what counts of a document. If nothing does, the status says why."""
     try:
         document = read_document(spec)
@@ -119,7 +119,7 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: Trust, now_ms: int) ->
 
 
 def _trusted_signers(
-    envelope: Envelope, certificates: Sequence[bytes], trust: Trust, now_ms: int
+    envelope: Envelope, certificates: Sequence[bytes], trust: SupplyTrust, now_ms: int
 ) -> list[Signed]:
     """Raises `BadDocument` if there is none."""
     known = signers_of(now_ms, trust.signers, certificates, partial(signed_by, envelope))

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from controller.features.advisories.vex.documents import Verdict, verify_document
 from controller.features.advisories.vex.suppressions import Source, Suppressions
 from controller.fleet.resource import ResourceKind
-from controller.fleet.supply.trust import policy_events_along, trust_of
+from controller.fleet.supply.trust import load_supply_trust, policy_events_on_path
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.events.codec import Write
@@ -84,10 +84,10 @@ class LiveSuppressions:
         document.MergeFrom(verified.verdict.status)
 
     async def _verify(self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec) -> _Verified:
-        policies, known = policy_events_along(self._state, domain), self._verified.get(name)
+        policies, known = policy_events_on_path(self._state, domain), self._verified.get(name)
         if known and known[:2] == (spec, policies) and not _has_passed(known.verdict.expire_ms):
             return known
-        trust = trust_of(self._state, domain)
+        trust = load_supply_trust(self._state, domain)
         verdict = await asyncio.to_thread(verify_document, spec, trust, wall_clock_ms())
         return _Verified(spec, policies, verdict)
 
@@ -100,7 +100,7 @@ class LiveSuppressions:
                 continue
             if domain not in by_domain:
                 subtree = frozenset(state.authority.subtree_of(domain))
-                by_domain[domain] = subtree, policy_events_along(state, domain)
+                by_domain[domain] = subtree, policy_events_on_path(state, domain)
             subtree, policies = by_domain[domain]
             source = Source(kind.name(domain, subject), subtree, write.principal)
             declared.append(_Declared(source, domain, write, policies))

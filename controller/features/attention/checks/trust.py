@@ -24,8 +24,8 @@ from controller.fleet.facts import Facts, domains_of, effective_ms
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
-from controller.fleet.supply.installed import installed_on, verdict_on
-from controller.fleet.trust_score import Doubt
+from controller.fleet.supply.installed import list_installed_components, verify_component
+from controller.fleet.trust_score import TrustConcern
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import (
@@ -100,7 +100,7 @@ HARDWARE_MISMATCH = AttentionKind(
 
 @node_check(
     stages=set(LifecycleStage) - {LifecycleStage.RETIRED},
-    candidates=lambda fleet: (fleet.column("doubts") & Doubt.HARDWARE_MISMATCH.bit) > 0,
+    candidates=lambda fleet: (fleet.column("doubts") & TrustConcern.HARDWARE_MISMATCH.bit) > 0,
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
@@ -153,8 +153,8 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         return next((each.message for each in coverages if not each.is_verified), "")
 
     verdicts = (
-        (each.component, *verdict_on(supply_policy, domain, each))
-        for each in installed_on(node.report)
+        (each.component, *verify_component(supply_policy, domain, each))
+        for each in list_installed_components(node.report)
     )
     running = next(
         (

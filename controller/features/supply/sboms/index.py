@@ -41,7 +41,7 @@ from controller.features.supply.sboms.sbom import (
 from controller.features.supply.sboms.store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
-from controller.fleet.supply.installed import Installed
+from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.ids import GROWTH
 from controller.replica.blobs import BlobStore, BlobStoreError
@@ -203,7 +203,7 @@ class LiveSboms:
         domain = self._value_of("domain", row)
         return [self.running(domain, each) for each in self._value_of("installed", row)]
 
-    def running(self, domain: str, installed: Installed) -> Running:
+    def running(self, domain: str, installed: InstalledComponent) -> Running:
         """Returns a component of the nodes of a domain."""
         release = self._releases.of(domain, installed)
         document = self._release_documents.get(release.sbom) if release.sbom else None

@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from controller.fleet.facts import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.installed import DAMAGED, Installed
-from controller.fleet.supply.releases import measured_release
+from controller.fleet.supply.installed import CORRUPT_DIGEST, InstalledComponent
+from controller.fleet.supply.releases import find_release_by_digest
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.content.stored_sboms import DeclaredSbom
 from federation.events.aspects import ARTIFACT
@@ -33,13 +33,13 @@ class ReleaseSboms:
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
-        self._cache: dict[tuple[str, Installed], ReleaseSbom] = {}
+        self._cache: dict[tuple[str, InstalledComponent], ReleaseSbom] = {}
         #: Domains for which a result was given that is not in the cache.
         self._uncached: set[str] = set()
 
-    def of(self, domain: str, installed: Installed) -> ReleaseSbom:
+    def of(self, domain: str, installed: InstalledComponent) -> ReleaseSbom:
         """Returns the release and the SBOM of a component on a node of a domain."""
-        if installed.digest in ("", DAMAGED):
+        if installed.digest in ("", CORRUPT_DIGEST):
             return ReleaseSbom(is_measured=False)
         found = self._cache.get((domain, installed))
         if found is None:
@@ -69,10 +69,10 @@ class ReleaseSboms:
         self._cache, self._uncached = {}, set()
         return domains
 
-    def _find(self, domain: str, installed: Installed) -> ReleaseSbom:
+    def _find(self, domain: str, installed: InstalledComponent) -> ReleaseSbom:
         supply_policy = AdmissionPolicy(self._state, wall_clock_ms())
         component, version, digest = installed
-        release = measured_release(supply_policy, domain, component, digest, version)
+        release = find_release_by_digest(supply_policy, domain, component, digest, version)
         if release is None:
             return ReleaseSbom()
         declared_in, reference = release.artifact.split("/")[1], release.sbom

@@ -12,8 +12,8 @@ from controller.features.nodes.reads import whole_node
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import timestamp
 from controller.fleet.revocation.targets import revocation_subject
-from controller.fleet.supply.hardware import check_hardware, keep_first_hardware
-from controller.fleet.trust_score import Doubt, trust_with
+from controller.fleet.supply.hardware import check_hardware, preserve_first_hardware
+from controller.fleet.trust_score import TrustConcern, build_trust_message
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.events import aspects
 from souverix.formatting import enum_field_name
@@ -85,7 +85,7 @@ class Scene:
         assert snapshot.column("trust").item() == trust.trust_score
         assert snapshot.column("key_storage").item() == trust.key_storage
         self.bases = {each.name: enum_field_name(each, "basis") for each in trust.steps}
-        assert trust_with(snapshot.doubts(ALL_ROWS).item()).reasons == trust.reasons
+        assert build_trust_message(snapshot.doubts(ALL_ROWS).item()).reasons == trust.reasons
         return trust.trust_score, [each.reason for each in trust.reasons]
 
 
@@ -171,7 +171,7 @@ def test_a_node_cannot_replace_its_first_hardware() -> None:
     for serial in ("S-1", "", "S-2"):
         hardware = {"serial": serial}
         inventory = observation_pb2.Inventory(hardware=hardware, first_hardware=hardware)
-        keep_first_hardware(inventory, previous)
+        preserve_first_hardware(inventory, previous)
         previous = inventory
     check = check_hardware(node_pb2.NodeSpec(), inventory)
     assert check.state == supply_chain_pb2.HARDWARE_STATE_DIFFERENT
@@ -180,7 +180,7 @@ def test_a_node_cannot_replace_its_first_hardware() -> None:
 
 def test_the_documentation_has_the_same_table() -> None:
     page = (Path(__file__).parents[4] / "docs/concepts/trust-score.md").read_text()
-    assert "\n".join(f"| `{d.name}` | {d.limit:g} | {d.text} |" for d in Doubt) in page
+    assert "\n".join(f"| `{d.name}` | {d.limit:g} | {d.text} |" for d in TrustConcern) in page
 
 
 def test_a_revoked_node_has_no_known_good_state(scene: Scene) -> None:

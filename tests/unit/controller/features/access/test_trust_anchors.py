@@ -12,7 +12,7 @@ from controller.auth.client_identity import published_cas
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import publish_missing
-from controller.fleet.trust import MAX_AUTHORITIES
+from controller.fleet.trust import MAX_CAS
 from controller.pki.authority_files import (
     CaFile,
     find_ca_mismatches,
@@ -95,7 +95,7 @@ async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
 async def test_a_file_that_cannot_begin_the_fact_is_an_error_that_names_it(top: Top) -> None:
     file = CaFile(ROOT, top.certificates.authority_file(ROOT))
     zone = authority_below(top.authority(ROOT), "zone", top.now)
-    many = [top.authority(ROOT)] * (MAX_AUTHORITIES + 1)
+    many = [top.authority(ROOT)] * (MAX_CAS + 1)
     for said, pem in (
         ("no certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),
         ("1 to 4 are expected", to_pem([zone.certificate])),

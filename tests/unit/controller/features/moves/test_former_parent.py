@@ -9,7 +9,7 @@ import pytest
 
 from controller.features.attention.probes import moves as move_probes
 from controller.features.rotation import phases
-from controller.fleet.trust import DomainTrust, trust_key, trust_of
+from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key
 from federation.events.aspects import DESIRED_STATE, PLACEMENT, POLICY
 from federation.events.identifiers import Key
 from federation.writes import moves
@@ -140,7 +140,7 @@ async def test_a_theft_that_the_former_parent_declares_late_reaches_the_successo
     )
 
     def withdrawn() -> list[int | None]:
-        trust = trust_of(unconfirmed["zone-b"].state, "zone-b")
+        trust = read_domain_trust(unconfirmed["zone-b"].state, "zone-b")
         return (
             [each.stolen_ms for each in trust.withdrawn.values()]
             if trust and trust.is_rotating

@@ -12,7 +12,7 @@ import pytest
 
 from controller.app import assemble
 from controller.config.file import load_config
-from controller.fleet.trust import trust_of
+from controller.fleet.trust import read_domain_trust
 from controller.nodelink.agent_keys import draft_pin, draft_trust_chain
 from controller.rpc.host import Host
 from federation.writes.proposal import Proposal
@@ -61,7 +61,7 @@ class Tree:
         host.start()
         await host.serving()
         state = host.replica.state
-        await until(lambda: trust_of(state, domain), "the domain's CA")
+        await until(lambda: read_domain_trust(state, domain), "the domain's CA")
         await until(lambda: host.replica.is_leader, "the leadership")
 
     async def stop(self, domain: str) -> None:
@@ -130,7 +130,9 @@ async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
                     tree.operator.call, federation.registration(plan.domain), plan.parent
                 )
             await tree.start(plan.domain)
-        await until(lambda: trust_of(tree.hosts[ROOT].replica.state, ZONE), "the zone at the root")
+        await until(
+            lambda: read_domain_trust(tree.hosts[ROOT].replica.state, ZONE), "the zone at the root"
+        )
         yield tree
     finally:
         for domain in reversed(list(tree.hosts)):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from controller.features.rotation import phases
 from controller.features.rotation.phases import Phase, Step
-from controller.fleet.trust import MAX_AUTHORITIES, DomainTrust
+from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.authority import Authority, new_root
@@ -66,7 +66,7 @@ def test_no_order_of_steps_leaves_a_domain_without_an_authority(actions: list[St
             domain.do(action)
             has_lost_a_root |= action == "stolen root"
         trust = domain.trust
-        assert 0 < len(trust.certificates) <= MAX_AUTHORITIES
+        assert 0 < len(trust.certificates) <= MAX_CAS
         assert before.withdrawn.keys() <= trust.withdrawn.keys()
         known = {*map(key_hash_of, (*trust.certificates, *trust.roots)), *trust.withdrawn}
         assert set(map(key_hash_of, before.certificates)) <= known

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from controller.features.rotation.reconciler import SPARE
-from controller.fleet.trust import trust_of
+from controller.fleet.trust import read_domain_trust
 from controller.install.join import verify_grant
 from controller.install.replica import check_origin
 from controller.pki.authority_files import find_ca_mismatches
@@ -313,7 +313,7 @@ async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree, clock:
     await to_thread(operator.advance, ROOT, FINISH)
     with pytest.raises(JoinRefused, match="is not trusted"):
         await recovered(tree, own, agent_key)
-    trust = trust_of(tree.hosts[ROOT].replica.state, ROOT)
+    trust = read_domain_trust(tree.hosts[ROOT].replica.state, ROOT)
     assert trust is not None
     addresses, pin = [tree.federation.enrollment_address(ZONE)], fingerprint(trust.roots[0])
     issued = await recover(addresses, own, new_tls_key(), agent_key.sign, pin)

@@ -11,7 +11,7 @@ import pytest
 
 from controller.auth.key_proofs import create_proofs
 from controller.features.rotation.status import report_key, request_of, status_of
-from controller.fleet.trust import trust_of
+from controller.fleet.trust import read_domain_trust
 from controller.pki.signing import Ed25519Signer
 from federation.writes.proposal import Proposal
 from souverix.cli.renewal import follow_rotations, renew
@@ -95,7 +95,7 @@ async def test_a_report_counts_only_for_its_own_domain_and_from_its_own_controll
     await tree.stop(ZONE)
     await to_thread(tree.operator.start, ZONE)
     region = tree.hosts[REGION].replica
-    trust = trust_of(region.state, ZONE)
+    trust = read_domain_trust(region.state, ZONE)
     assert trust is not None
     report = TrustReport()
     progress = report.rotations.add(

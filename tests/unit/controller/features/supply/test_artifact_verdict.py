@@ -14,8 +14,8 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import timestamp
-from controller.fleet.supply.certificates import chain_of
-from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
+from controller.fleet.supply.certificates import describe_chain
+from controller.fleet.supply.trust import BASE_REQUIREMENTS, SupplyTrust, read_signer
 from controller.fleet.supply.verification import SummaryKey, Verification
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import artifact_pb2, observation_pb2
@@ -57,9 +57,9 @@ def builder() -> CryptoSigner:
     return CryptoSigner.generate_ed25519()
 
 
-def trust(*signers: artifact_pb2.TrustedSigner, **fields: Any) -> Trust:
+def trust(*signers: artifact_pb2.TrustedSigner, **fields: Any) -> SupplyTrust:
     read = tuple(map(read_signer, signers))
-    plain = Trust("zone", read, BASE_REQUIREMENTS, 0, "sha256:t")
+    plain = SupplyTrust("zone", read, BASE_REQUIREMENTS, 0, "sha256:t")
     return replace(plain, **fields)
 
 
@@ -356,7 +356,7 @@ def test_damaged_certificate_costs_its_own_evidence_only(builder: CryptoSigner) 
     found = verify_artifact(artifact, trust(trusted(builder, PROVENANCE), entry), None, NOW_MS)
 
     assert (found.state, reasons(found)) == (VERIFIED, ["VALID", "CHAIN_BROKEN"])
-    assert [each.subject for each in chain_of(signature.certificates)] == ["CN=line-1"]
+    assert [each.subject for each in describe_chain(signature.certificates)] == ["CN=line-1"]
 
 
 def test_envelope_may_come_with_its_signers_certificates() -> None:

@@ -15,7 +15,7 @@ from nacl import bindings as sodium
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
+from controller.fleet.supply.trust import BASE_REQUIREMENTS, SupplyTrust, read_signer
 from controller.fleet.supply.verification import Verification
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.features.supply.signers import (
@@ -54,9 +54,9 @@ def builder() -> CryptoSigner:
     return CryptoSigner.generate_ecdsa()
 
 
-def believing(*signers: artifact_pb2.TrustedSigner) -> Trust:
+def believing(*signers: artifact_pb2.TrustedSigner) -> SupplyTrust:
     read = tuple(map(read_signer, signers))
-    return Trust("zone", read, BASE_REQUIREMENTS, 0, "sha256:t")
+    return SupplyTrust("zone", read, BASE_REQUIREMENTS, 0, "sha256:t")
 
 
 def reasons(judgement: Verification) -> list[str]:

@@ -10,7 +10,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply import verifier
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.installed import Installed, verdict_on
+from controller.fleet.supply.installed import InstalledComponent, verify_component
 from souverix.trust.evidence.envelopes import COSIGN_TYPE
 from souverix.v1 import artifact_pb2, payload_pb2, release_pb2, supply_chain_pb2
 from tests.images import Blobs
@@ -101,8 +101,8 @@ async def test_a_platform_that_only_a_copy_has_counts_by_the_verdict_of_the_copy
     await upload(root)
     await create(root, signed(content(SIGNED, "amd64")), "a")
     await create(root, signed(arm64 := content(digest, "arm64")), "b")
-    installed = Installed("web", "2.0", arm64.image_id)
-    found, _ = verdict_on(AdmissionPolicy(root.state, 0), "global", installed)
+    installed = InstalledComponent("web", "2.0", arm64.image_id)
+    found, _ = verify_component(AdmissionPolicy(root.state, 0), "global", installed)
     assert supply_chain_pb2.ComponentVerdict.Name(found) == f"COMPONENT_VERDICT_{verdict}"
 
 

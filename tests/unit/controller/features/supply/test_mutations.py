@@ -13,7 +13,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
+from controller.fleet.supply.trust import BASE_REQUIREMENTS, SupplyTrust, read_signer
 from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.evidence.envelopes import read_envelope
 from souverix.v1 import artifact_pb2
@@ -78,7 +78,7 @@ def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
     chance = random.Random(3)
     signer = CryptoSigner.generate_ed25519()
     believed = (read_signer(trusted(signer, artifact_pb2.SIGNER_USE_PROVENANCE)),)
-    trust = Trust("zone", believed, BASE_REQUIREMENTS, 0, "sha256:t")
+    trust = SupplyTrust("zone", believed, BASE_REQUIREMENTS, 0, "sha256:t")
     good = enveloped(signer, provenance())
     if is_bundle:
         leaf = Authority().issue("builder", public_key(signer))
@@ -104,7 +104,7 @@ def test_mutated_certificates_and_signatures_are_never_verified() -> None:
     entry = artifact_pb2.TrustedSigner(
         name="factory", root_certificate_pem=factory.pem, uses=[artifact_pb2.SIGNER_USE_PAYLOAD]
     )
-    trust = Trust(
+    trust = SupplyTrust(
         "zone",
         (read_signer(entry),),
         BASE_REQUIREMENTS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from controller.fleet.supply.pin_successions import successions_along
+from controller.fleet.supply.pin_successions import collect_pin_successions
 from souverix.v1 import artifact_pb2
 from tests.signers import Signer, pins, succession
 from tests.unit.controller.features.supply.signers import spec
@@ -23,7 +23,7 @@ async def test_successions_change_no_verdict_and_are_not_removed_unasked(root: C
     with pytest.raises(grpc.aio.AioRpcError, match=r"pin_successions\[0\] is unusable"):
         await verify_controller(root, pin_successions=[b"{}"])
     await verify_controller(root, closed=True)
-    assert successions_along(root.replica.state, "global")[0].documents == [document]
+    assert collect_pin_successions(root.replica.state, "global")[0].documents == [document]
     removal = artifact_pb2.UpdateSupplyPolicyRequest(
         policy={"name": published.name}, update_mask={"paths": ["spec.pin_successions"]}
     )

@@ -12,7 +12,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.certificates import BadChain, verify_chain
-from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
+from controller.fleet.supply.trust import BASE_REQUIREMENTS, SupplyTrust, read_signer
 from controller.fleet.supply.verification import Verification
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import COSIGN_TYPE, CYCLONEDX_TYPE, SPDX_TYPES
@@ -33,7 +33,7 @@ from tests.unit.controller.features.supply.supplied import bom
 
 BUILDER = CryptoSigner.generate_ed25519()
 USES = artifact_pb2.SignerUse.values()[1:]
-TRUST = Trust(
+TRUST = SupplyTrust(
     "zone",
     (read_signer(trusted(BUILDER, *USES, slsa_build_level=2)),),
     BASE_REQUIREMENTS,

@@ -11,8 +11,8 @@ import pytest
 from controller.app import FEATURES
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import platform_list_of
-from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, measured_release
+from controller.fleet.supply.platforms import build_platform_list
+from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, find_release_by_digest
 from federation.events.aspects import (
     ACTUAL_STATE,
     ARTIFACT,
@@ -84,7 +84,7 @@ def files(*contents: tuple[str, str, str]) -> artifact_pb2.ArtifactSpec:
         spec.platforms.add(
             platform={"architecture": architecture, "hardware_model": model}, digest=digest
         )
-    spec.digest = sha256_digest(platform_list_of(spec).encode())
+    spec.digest = sha256_digest(build_platform_list(spec).encode())
     return spec
 
 
@@ -322,10 +322,10 @@ async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_
         top, "odd"
     )
     assert sha256_digest(sent(top, "pi", "za").release.platform_list.encode()) == spec.digest
-    found = measured_release(AdmissionPolicy(top.state, 0), "za", "app", C)
+    found = find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", C)
     assert found is not None
     assert (found.artifact, found.installed_digest) == (name_of("global/app"), C)
-    assert measured_release(AdmissionPolicy(top.state, 0), "za", "app", spec.digest) is None
+    assert find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", spec.digest) is None
 
 
 async def test_platforms_must_be_what_the_digest_names(top: Controller) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from controller.fleet.supply.platforms import platform_list_of
+from controller.fleet.supply.platforms import build_platform_list
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.client.software import software_of
@@ -107,7 +107,7 @@ async def test_a_signed_file_is_no_other_version_as_the_file_of_a_platform(
     await verify_controller(root, SIGNER)
     old = await create(root, declared_as("1.0"), "old")
     wrapped = spec(platforms=[{"platform": {"architecture": "amd64"}, "digest": old.spec.digest}])
-    wrapped.version, wrapped.digest = "9.0", sha256_digest(platform_list_of(wrapped).encode())
+    wrapped.version, wrapped.digest = "9.0", sha256_digest(build_platform_list(wrapped).encode())
     signed = statement("https://example.org/tested", {}, DIGEST)
     wrapped.envelopes.add(document=sign_envelope(PAYLOAD_TYPE, signed, KEY))
     verdict = (await create(root, wrapped, "wrapped")).verdict

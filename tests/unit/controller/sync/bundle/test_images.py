@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.supply.platforms import payloads_of
+from controller.fleet.supply.platforms import required_payloads
 from controller.sync.bundle.payloads import choose
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
@@ -107,7 +107,7 @@ async def carry(
 
 
 def payloads(*contents: release_pb2.PlatformContent) -> set[str]:
-    return {digest for content in contents for digest in payloads_of(content)}
+    return {digest for content in contents for digest in required_payloads(content)}
 
 
 async def test_a_bundle_has_the_platform_of_the_nodes_and_then_only_the_changed_layer(
@@ -123,7 +123,7 @@ async def test_a_bundle_has_the_platform_of_the_nodes_and_then_only_the_changed_
     await carry(tree, OURS, "region")
     await roll_out(tree["region"], "region", "2")
     carried, summary = await carry(tree, "region", OURS)
-    *documents, _, changed = payloads_of(second.platforms[1])
+    *documents, _, changed = required_payloads(second.platforms[1])
     assert carried == {*documents, changed}
     assert [each.release for each in summary.images] == ["web 2"]
 

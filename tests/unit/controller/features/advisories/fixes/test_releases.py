@@ -14,7 +14,7 @@ from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.fixes import releases
 from controller.features.advisories.matching import live
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.supply.trust import effective_policy, trust_of
+from controller.fleet.supply.trust import effective_policy, load_supply_trust
 from controller.sync.content import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import (
@@ -170,10 +170,10 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
     await root.stub.UpdatePolicy(
         policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": staged("2")})
     )
-    trusted = trust_of(root.state, "global").digest
+    trusted = load_supply_trust(root.state, "global").digest
     await limit(root, "MEDIUM")
     await publish(root, flaw(1001, "introduced=0"))
-    assert trust_of(root.state, "global").digest == trusted
+    assert load_supply_trust(root.state, "global").digest == trusted
     assert "severity limit" not in str((await plan(root, "2")).blockers)
     tolerant = staged("2")
     tolerant.strategy.max_failures = 3

@@ -14,7 +14,7 @@ from controller.features.advisories.vex.products import HOST, Product, product_o
 from controller.features.advisories.vex.suppressions import Source, Suppressions
 from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import Component
-from controller.fleet.supply.trust import Trust, read_signer
+from controller.fleet.supply.trust import SupplyTrust, read_signer
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import sign_envelope
 from souverix.v1.vex_pb2 import VexDocumentSpec
@@ -44,7 +44,7 @@ RPM = Component(Package("rpm", "redhat", "elm-libs"), "1:3.0.7-27.el9", "elm", "
 
 
 def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: Any) -> Verdict:
-    trust = Trust("zone", (read_signer(vendor(**signer)),), frozenset(), 0, "")
+    trust = SupplyTrust("zone", (read_signer(vendor(**signer)),), frozenset(), 0, "")
     return verify_document(signed(spec) if isinstance(spec, bytes) else spec, trust, now_ms)
 
 
