@@ -103,8 +103,9 @@ def humanize_message(text: str) -> str:
         return humanize_name(match[0]) if match[0] in _enum_names() else match[0]
 
     for flag, operation in _AUTONOMY_LABELS.items():
-        text = text.replace(f"has no autonomy ({flag}) to decide this", f"may not {operation}")
-        text = text.replace(f"has no autonomy ({flag}) to write", f"may not {operation}")
+        for verb in ("make this change", "write"):
+            phrase = f"does not have the autonomy ({flag}) to {verb}"
+            text = text.replace(phrase, f"may not {operation}")
     return _RAW_API_VALUE.sub(format_match, text)
 
 

@@ -199,7 +199,8 @@ async def get_denial_reason(client: AsyncClient, method: str, domain: str) -> st
 
 def simplify_denial(text: str) -> str:
     """Removes the RPC method name and the suggested CLI command from a permission error."""
-    return re.sub(r"souverix\.v1\.\w+/\w+", "This", text).partition(": souverixctl ")[0]
+    text = re.sub(r"souverix\.v1\.\w+/\w+", "This", text)
+    return re.split("(?: with)?: souverixctl ", text)[0]
 
 
 async def get_denial_reasons(

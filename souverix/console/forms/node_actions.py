@@ -32,7 +32,7 @@ COMMANDS = {
 TRANSITIONS = {
     "enter-maintenance": FormAction(
         "Enter maintenance",
-        "Suspends changes and attention items for the node until the maintenance period ends.",
+        "Suspends updates and attention items for the node until the maintenance period ends.",
         "set lifecycle {name} enter-maintenance",
         (
             *_SELECTION,

@@ -39,7 +39,7 @@ _OMITTED_OPTIONS = {
 #: Labels and hints for options whose name or help text is unsuitable for a form.
 _LABELS_AND_HINTS = {
     "config": ("Configuration", "One value per line, such as sip:log.level=info. Do not enter secrets here."),
-    "config-mode": ("Configuration mode", ("Merge keeps values from lower-precedence policies. Replace discards them.")),
+    "config-mode": ("Configuration mode", "Merge keeps values from lower-precedence policies. Replace discards them."),
     "digest": ("Digest", "The content digest, as sha256:…. Use the command line to upload the content."),
     "enforced": ("Enforced", "Subdomains cannot override an enforced policy."),
     "filter": ("Node filter", "For example, tags:lab. Leave empty to select all nodes."),
@@ -48,7 +48,7 @@ _LABELS_AND_HINTS = {
     "label": ("Labels", "One per line, such as site=harbour."),
     "member": ("Members", "One per line: user:alice (certificate), oidc:alice@corp or group:noc@corp (OIDC)."),
     "min-battery": ("Minimum battery charge (%)", ""),
-    "node-tag": ("Node tags", ("Selects only nodes with these tags, one per line. Leave empty for all nodes.")),
+    "node-tag": ("Node tags", "Selects only nodes with these tags, one per line. Leave empty for all nodes."),
     "policy-version": ("Policy label", "Your own label for this version of the policy, such as v2.1."),
     "purl": ("Package URL", ""),
     "requires-online": ("Only while online", ""),

@@ -101,10 +101,15 @@ async def _show_list(
     client: AsyncClient, kind_name: str, domain: str, query: Mapping[str, str]
 ) -> PageView:
     kind = all_resources()[kind_name]
-    values: dict[str, Any] = {"kind": kind, "domain": domain, "entry": _path_segment(kind_name)}
     # The node page links to these lists with a `node` parameter.
     node = query.get("node") if hasattr(kind.request("List"), "node") else ""
-    values["only"] = filters = {"node": node} if node else {}
+    filters = {"node": node} if node else {}
+    values: dict[str, Any] = {
+        "kind": kind,
+        "domain": domain,
+        "entry": _path_segment(kind_name),
+        "filters": filters,
+    }
     values["denial"] = await get_denial_reason(client, _find_method(kind, "List"), domain)
     if not values["denial"]:
         listing, reply = await _fetch_listing(client, kind, domain, filters, query)

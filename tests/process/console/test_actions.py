@@ -152,7 +152,7 @@ def test_maintenance_begins_for_the_hours_that_the_person_chooses(running: Runni
 
 
 def test_who_may_not_act_reads_why(running: Running) -> None:
-    missing = "needs the role operator over domain zone, and user:guest has viewer over global"
+    missing = "requires the operator role in domain zone, but user:guest has viewer in global"
     card = running.guest.read(f"/nodes/{FIRST}")
     assert f"This {missing}" in card
     assert "souverixctl" not in card
