@@ -1,1 +1,1 @@
-"""Commands about certificates, roles, enrollment and attestation."""
+"""Commands for certificates, RBAC, enrollment and attestation."""

@@ -1,4 +1,4 @@
-"""Access: grants and revokes roles, lists them, and checks what they allow. A role binding is named DOMAIN/ID."""
+"""Commands that manage role bindings and check permissions. A role binding is named DOMAIN/ID."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
 from souverix.v1 import access_pb2, options_pb2
 
-ROLE = options.EnumChoice(options_pb2.Role)
+ROLE_CHOICE = options.EnumChoice(options_pb2.Role)
 
-#: Hexadecimal digits in the default id of a binding.
+#: The number of hash digits in a generated role binding ID.
 GENERATED_ID_DIGITS = 10
 
 
-def role(message: Message) -> str:
+def format_role(message: Message) -> str:
     """Returns the name of the role in a message, such as domain-admin."""
     return options.plain(enum_field_name(message, "role"))
 
@@ -42,47 +42,53 @@ BINDINGS = Resource(
     example="region-a/operator-52f7a1c09b",
     columns={
         "BINDING": scoped_id,
-        "ROLE": lambda binding: role(binding.spec),
+        "ROLE": lambda binding: format_role(binding.spec),
         "MEMBERS": "spec.members",
-        Minor("WRITTEN BY"): "update_principal",
+        Minor("UPDATED BY"): "update_principal",
         Minor("AGE"): "update_time",
         "REASON": "spec.reason",
         Wide("LABELS"): labels,
     },
-    filters=(option("--member MEMBER", "Only bindings of this member, such as user:alice."),),
+    filters=(
+        option(
+            "--member MEMBER", "Show only bindings that include this member, such as user:alice."
+        ),
+    ),
     spec_options=(
-        option("--role", "The role of all members.", type=ROLE),
+        option("--role", "Role to grant to the members.", type=ROLE_CHOICE),
         option(
             "--member MEMBER",
-            "A member. Repeatable. Replaces all members that the binding had.",
+            "A user or group. Repeatable. Replaces the existing members.",
             "members",
             multiple=True,
         ),
-        option("--reason TEXT", "The reason, for people."),
+        option("--reason TEXT", "Reason for granting the role."),
     ),
 )
 
-GRANTS: Columns = {
-    "ROLE": role,
+GRANT_COLUMNS: Columns = {
+    "ROLE": format_role,
     "DOMAIN": "domain",
-    "BY": lambda grant: grant.binding or "configuration",
+    "SOURCE": lambda grant: grant.binding or "configuration",
 }
 
 group = Verbs(
     "auth",
-    help="Show who you are and what you may do, or sign in.\n\n"
-    "`create role-binding` grants a role, and `get role-bindings` lists who has one.\n\n"
-    "\b\nsouverixctl auth whoami",
+    help="Sign in, and inspect your identity and permissions.\n\n"
+    "Use `create role-binding` to grant a role, and `get role-bindings` to list the existing grants."
+    "\n\n"
+    "\b\n"
+    "souverixctl auth whoami",
     commands=[
         DeferredCommand(
             "join",
             "souverix.cli.commands.trust.joining:join",
-            short_help="Get your certificate with a token, and make a context.",
+            short_help="Exchange a join token for a user certificate and a context.",
         ),
         DeferredCommand(
             "login",
             "souverix.console.verbs:login",
-            "Sign in at a shared console with your certificate.",
+            "Sign in to a shared console with your certificate.",
         ),
     ],
 )
@@ -90,17 +96,17 @@ group = Verbs(
 
 @verbs.create.command("role-binding")
 @click.argument("name", metavar="DOMAIN[/ID]", shell_complete=completion.names("domains/*"))
-@option("--role", "The role of all members.", type=ROLE, required=True)
+@option("--role", "Role to grant to the members.", type=ROLE_CHOICE, required=True)
 @option(
     "--member MEMBER", "A user or a group. Repeatable.", "members", multiple=True, required=True
 )
-@option("--reason TEXT", "The reason, for people.")
+@option("--reason TEXT", "Reason for granting the role.")
 @options.write_options
 def create_binding(session: Session, name: str, **given: Any) -> None:
-    """Grant a role for a domain and all domains below, to users and groups.
+    """Grant users and groups a role in a domain and its subdomains.
 
-    The roles are viewer, operator, domain-admin and fleet-admin. Each one includes the permissions of those before it.
-    Without ID, the id is formed from the role and the members.
+    The roles viewer, operator, domain-admin and fleet-admin each include the permissions of the previous role. If ID is
+    omitted, it is generated from the role and members.
 
     \b
     souverixctl create role-binding region-a --role operator --member user:alice --member group:noc@corp
@@ -128,7 +134,7 @@ add_wait(BINDINGS, "delete")
 
 @group.command("whoami", short_help="Show your identity and your roles.")
 def whoami(session: Session) -> None:
-    """Show your identity as the controller sees it, and your roles there.
+    """Show your authenticated identity and your roles on the controller.
 
     \b
     souverixctl auth whoami
@@ -137,52 +143,56 @@ def whoami(session: Session) -> None:
 
     def show() -> None:
         output = session.output
-        output.line(f"{reply.principal}{_proof(reply)}")
+        output.line(f"{reply.principal}{_describe_credential(reply)}")
         if reply.groups:
             output.line(f"groups: {', '.join(reply.groups)}")
         if not reply.enforced:
-            output.line("this controller does not enforce roles: every caller may do everything")
-        show_table(session, GRANTS, reply.grants, "no roles")
+            output.line("RBAC is disabled on this controller: every caller has full access")
+        show_table(session, GRANT_COLUMNS, reply.grants, "no roles")
 
     present(session, reply, show)
 
 
-def _proof(reply: access_pb2.WhoAmIResponse) -> str:
-    """Describes the proof of the caller's identity; empty if there is none."""
+def _describe_credential(reply: access_pb2.WhoAmIResponse) -> str:
+    """Describes the caller's certificate or token. Returns an empty string if the caller presented neither."""
     if not reply.issued_by:
         return ""
-    proof = f"certificate issued by {reply.issued_by}"
+    description = f"certificate issued by {reply.issued_by}"
     if reply.token_issuer:
-        proof = f"token issued by {reply.token_issuer}, accepted in domain {reply.issued_by}"
-    has_end = reply.HasField("expire_time")
-    return f", {proof}" + (f", valid until {format_time(reply.expire_time)}" if has_end else "")
+        description = f"token issued by {reply.token_issuer}, accepted in domain {reply.issued_by}"
+    has_expiry = reply.HasField("expire_time")
+    return f", {description}" + (
+        f", valid until {format_time(reply.expire_time)}" if has_expiry else ""
+    )
 
 
 @group.command("renew")
 @options.reason_of_calls
 def renew_certificate(session: Session) -> None:
-    """Renew your certificate now, for example before you are away for some days.
+    """Renew your certificate now, for example before going offline for several days.
 
-    Every command does this by itself once a third of the certificate's lifetime is over. Before that, the controller
-    refuses. If an authority or the root is being replaced, this takes the new one instead.
+    Every command renews the certificate automatically after a third of its lifetime, and the controller rejects earlier
+    renewals. During a CA rotation, this command switches your credentials to the new CA instead.
 
     \b
     souverixctl auth renew
     """
     if follow_rotations(session.context, session.output.note):
-        session.output.line("your certificate has followed a rotation")
+        session.output.line("your credentials were updated for a CA rotation")
         return
-    own = renew(session.context)
-    until = f"{own.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
-    session.output.line(f"the certificate of {own.identity.principal} is valid until {until}")
+    credentials = renew(session.context)
+    expiry = f"{credentials.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+    session.output.line(
+        f"the certificate for {credentials.identity.principal} is valid until {expiry}"
+    )
 
 
 @group.command("can-i")
 @click.argument("method")
-@option("--domain DOMAIN", "Domain that the call is about. Default: the controller's own domain.")
+@option("--domain DOMAIN", "Domain in which to check access. Default: the controller's own domain.")
 @option("--of KIND:NAME", "Check for another principal, such as user:bob.", "principal")
-def check(session: Session, **given: Any) -> None:
-    """Check whether a method may be called for a domain. The method itself is not called.
+def check_access(session: Session, **given: Any) -> None:
+    """Check whether you may call an API method in a domain, without calling it.
 
     \b
     souverixctl auth can-i souverix.v1.NodeService/UpdateNode --domain edge-zone-a1

@@ -1,6 +1,6 @@
-"""Attestation: what nodes prove about their software and host, and what is expected of them.
+"""Commands that show and request node attestations, and that manage baselines and attestation policies.
 
-The controller verifies the statements.
+Nodes sign measurements of their software and host, and the controller verifies them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import attestation_pb2, supply_chain_pb2
 
-#: Interval at which the verdict is read while waiting.
+#: The polling interval for --wait.
 POLL_INTERVAL_S = 0.5
 
 #: The registers that agents measure (docs/how-to/attest-nodes.md).
@@ -30,46 +30,50 @@ REGISTERS = (
     "os.release", "packages",
 )  # fmt: skip
 
-FINDINGS = {"REGISTER": "register", "WRONG": "reason", **columns_of("measured", "expected")}
+FINDING_COLUMNS = {
+    "REGISTER": "register",
+    "PROBLEM": "reason",
+    **columns_of("measured", "expected"),
+}
 
 
-def _changes(update: attestation_pb2.PlannedUpdate) -> str:
-    """Returns what an update changes, such as "/opt/gateway/gateway, configuration"."""
-    files = [each.name for each in update.measurements.files]
-    return ", ".join([*files, *(each.register for each in update.measurements.registers)])
+def _format_changes(update: attestation_pb2.PlannedUpdate) -> str:
+    """Formats the files and registers that an update changes, such as "/opt/gateway/gateway, configuration"."""
+    files = [file.name for file in update.measurements.files]
+    return ", ".join([*files, *(entry.register for entry in update.measurements.registers)])
 
 
-UPDATES: Columns = {
+UPDATE_COLUMNS: Columns = {
     "UPDATE TO": lambda update: (
         f"{update.component} {update.version or update.config_hash}".strip()
     ),
     **columns_of("artifact"),
     "SENT": "send_time",
     "ACCEPTED": "accept_time",
-    "CHANGES": _changes,
+    "CHANGES": _format_changes,
 }
 
 
 @verbs.describe.command("attestation")
 @options.node_argument
-def show(session: Session, name: str) -> None:
-    """Show the attestation of a node. It has a verdict with its age, the measured and expected values, and errors.
+def describe_attestation(session: Session, name: str) -> None:
+    """Show a node's attestation result, its measured and expected values, and any mismatches.
 
     \b
     souverixctl describe attestation a1-gw-1
     """
-    reply = _read(session, name)
-    present(session, reply, lambda: _show(session, reply.attestation))
+    reply = _fetch_attestation(session, name)
+    present(session, reply, lambda: _show_attestation(session, reply.attestation))
 
 
 @verbs.create.command("attestation")
 @options.node_argument
 @options.reason_option
-@option("--wait", "Wait for the verdict. Exit code 1 unless it is VERIFIED.")
-@options.wait_timeout_option("60s")  # a challenge is valid for half a minute
+@option("--wait", "Wait for the result. Exits with code 1 unless the node is VERIFIED.")
+@options.wait_timeout_option("60s")  # A challenge is valid for 30 seconds.
 @options.write_options
 def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
-    """Request a new statement from a node now. If it is not connected, it receives the challenge when it connects.
+    """Ask a node to attest now. An offline node receives the challenge when it reconnects.
 
     \b
     souverixctl create attestation a1-gw-1 --wait --reason "after the update"
@@ -77,10 +81,10 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
     reply = send(session, attestation_pb2.AttestNodeRequest(name=name), given)
     if wait and not given["validate_only"]:
         timeout_s = seconds_of(given["wait_timeout"])
-        _wait(session, name, reply.trigger_time.ToNanoseconds(), timeout_s)
+        _wait_for_attestation(session, name, reply.trigger_time.ToNanoseconds(), timeout_s)
     else:
         present_write(
-            session, reply, f"requested a new statement from node {options.short_name(name)}"
+            session, reply, f"requested a new attestation from node {options.short_name(name)}"
         )
 
 
@@ -88,29 +92,34 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
 @options.node_argument
 @option(
     "--digest DIGEST",
-    "Digest of the measurements that you have checked, as `describe attestation` displays it. Default: the last ones.",
+    "Digest of the measurements that you reviewed, as shown by `describe attestation`. Default: the "
+    "latest measurements.",
 )
-@option("--reason TEXT", "Why they are correct.", required=True)
+@option("--reason TEXT", "Reason for accepting the measurements.", required=True)
 @options.write_options
-def accept(session: Session, name: str, digest: str | None, **given: Any) -> None:
-    """Accept the measurements of a node. They and the key of its attester are the expected values from now on.
+def set_baseline(session: Session, name: str, digest: str | None, **given: Any) -> None:
+    """Accept a node's measurements and attestation key as its new baseline.
 
-    The node must attest again immediately, and this new statement decides. Values that a rule forbids cannot be
-    accepted: change the policy instead. It also accepts that the node's TPM was restored from a snapshot.
+    The node is immediately asked to attest again, and the new attestation determines its state. To accept a value that
+    a policy rule forbids, change the policy instead. This command also accepts a TPM that was restored from a snapshot.
 
     \b
     souverixctl set baseline a1-gw-1 --reason "release 2.1.3"
     """
     id = options.short_name(name)
-    measured = digest or _read(session, name).attestation.attestation.measurements_digest
-    if not measured:
+    measurements_digest = (
+        digest or _fetch_attestation(session, name).attestation.attestation.measurements_digest
+    )
+    if not measurements_digest:
         raise BadInput(
-            f"the controller knows no statement of node {id}",
+            f"no attestation recorded for node {id}",
             f"request one with `souverixctl create attestation {id} --wait`",
         )
-    request = attestation_pb2.AcceptMeasurementsRequest(name=name, measurements_digest=measured)
+    request = attestation_pb2.AcceptMeasurementsRequest(
+        name=name, measurements_digest=measurements_digest
+    )
     reply = send(session, request, given)
-    present_write(session, reply, f"measurements {measured} of node {id} accepted")
+    present_write(session, reply, f"measurements {measurements_digest} of node {id} accepted")
 
 
 POLICIES = Resource(
@@ -122,8 +131,8 @@ POLICIES = Resource(
     example="edge-zone-a1",
 )
 POLICIES.add_describe(
-    "It pins registers (the first value is trusted, and then expected) or lists allowed values. Nodes receive a"
-    " challenge when they connect, at a regular interval, and on request."
+    "An attestation policy either pins a register (trust on first use) or lists its allowed values. "
+    "Nodes are challenged when they connect, at a regular interval, and on request."
 )
 add_edit(POLICIES)
 
@@ -144,20 +153,25 @@ add_edit(POLICIES)
 )
 @option(
     "--secure-boot",
-    "The TPM of each node must prove that secure boot is on. Nodes without one fail.",
+    "Require each node's TPM to prove that Secure Boot is enabled. Nodes without a TPM fail.",
 )
 @option(
     "--released-kernel",
-    "As --secure-boot, and verified artifacts of this domain or above must state the kernel and the boot loaders.",
+    "Require Secure Boot, and require the kernel and boot loaders to be declared by verified "
+    "artifacts in this domain or its ancestors.",
 )
 @option("--interval DURATION", "How often nodes must attest, such as 1h.", type=parse_duration)
-@option("--max-age DURATION", "How long a verification is valid, such as 3h.", type=parse_duration)
+@option(
+    "--max-age DURATION",
+    "How long a successful attestation remains valid, such as 3h.",
+    type=parse_duration,
+)
 @option(
     "--on-failure",
-    "What happens after a failure. Default: attention.",
+    "Action to take when attestation fails. Default: attention.",
     type=options.EnumChoice(attestation_pb2.FailureAction),
 )
-@option("--empty-policy", "Declare that the domain expects nothing.")
+@option("--empty-policy", "Set a policy with no requirements.")
 @options.change_options
 def set_policy(
     session: Session,
@@ -168,11 +182,11 @@ def set_policy(
     released_kernel: bool,
     **given: Any,
 ) -> None:
-    """Replace the attestation policy of a domain. Domains below can expect more, but not less.
+    """Replace a domain's attestation policy. Subdomains can add requirements, but cannot relax them.
 
     \b
-    Registers of an agent on Linux: agent.program, agent.runtime, boot.id, configuration, files (those named with
-    --measure), firmware, kernel, kernel.cmdline, os.release, packages
+    Registers measured by the Linux agent: agent.program, agent.runtime, boot.id, configuration,
+    files (as listed with --measure), firmware, kernel, kernel.cmdline, os.release, packages
 
     \b
     souverixctl set attestation-policy region-a --pin agent.program --pin files --on-failure quarantine
@@ -181,8 +195,8 @@ def set_policy(
     """
     if bool(given["pinned_registers"] or allowed or secure_boot or released_kernel) == empty_policy:
         raise BadInput(
-            "give either registers or --empty-policy",
-            "name registers with --pin or --allow, or give --secure-boot or --released-kernel",
+            "specify either at least one requirement or --empty-policy, but not both",
+            "add requirements with --pin, --allow, --secure-boot or --released-kernel",
         )
     request = attestation_pb2.UpdateAttestationPolicyRequest()
     request.policy.name, request.policy.etag = name, given["etag"] or ""
@@ -192,13 +206,16 @@ def set_policy(
     for text in allowed:
         register, equals, digest = text.partition("=")
         if not equals:
-            raise BadInput(f"{text!r} is not REGISTER=DIGEST", "write it like kernel=sha256:…")
+            raise BadInput(
+                f"invalid --allow {text!r}: expected REGISTER=DIGEST",
+                "use a value such as kernel=sha256:…",
+            )
         rules.setdefault(register, []).append(digest)
     for register in (*given["pinned_registers"], *rules):
         if register not in REGISTERS:
             raise BadInput(
-                f"agents do not measure a register {register!r}",
-                f"name one of {', '.join(REGISTERS)}",
+                f"unknown register {register!r}",
+                f"use one of: {', '.join(REGISTERS)}",
             )
     for register, digests in rules.items():
         request.policy.spec.rules.add(register=register, allowed=digests)
@@ -209,99 +226,111 @@ def set_policy(
     present_write(session, reply, f"attestation policy of {options.short_name(name)} set")
 
 
-def _read(session: Session, name: str) -> attestation_pb2.GetAttestationResponse:
+def _fetch_attestation(session: Session, name: str) -> attestation_pb2.GetAttestationResponse:
     return session.connection.call(attestation_pb2.GetAttestationRequest(name=name))
 
 
-def _wait(session: Session, name: str, requested_ns: int, timeout_s: float) -> None:
-    """Waits until the node has answered the request, and shows the verdict. Raises ClientError."""
+def _wait_for_attestation(session: Session, name: str, requested_ns: int, timeout_s: float) -> None:
+    """Waits for the attestation requested at `requested_ns` and prints it. Raises ClientError unless it is VERIFIED."""
     deadline_s = time.monotonic() + timeout_s
     while True:
-        reply = _read(session, name)
+        reply = _fetch_attestation(session, name)
         entry = reply.attestation.attestation
         if entry.HasField("trigger_time") and entry.trigger_time.ToNanoseconds() >= requested_ns:
             break
         if time.monotonic() >= deadline_s:
             id = options.short_name(name)
             raise WaitedTooLong(
-                f"node {id} has not answered within {timeout_s:g} s",
-                f"the request stays valid; `souverixctl describe attestation {id}` shows the result later",
+                f"node {id} did not attest within {timeout_s:g} s",
+                "the request is still pending; check the result later with `souverixctl describe "
+                f"attestation {id}`",
             )
         time.sleep(POLL_INTERVAL_S)
-    present(session, reply, lambda: _show(session, reply.attestation))
+    present(session, reply, lambda: _show_attestation(session, reply.attestation))
     if entry.reason == "EMPTY_POLICY":
         raise ClientError(
-            f"node {options.short_name(name)} is UNKNOWN: nothing says what is expected of it",
-            "declare that with `souverixctl set attestation-policy`",
+            f"node {options.short_name(name)} is UNKNOWN: no attestation policy defines its expected "
+            "measurements",
+            "define one with `souverixctl set attestation-policy`",
         )
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
         raise ClientError(
             f"node {options.short_name(name)} is {enum_field_name(entry, 'state')}",
-            "docs/how-to/attest-the-boot.md has the next step for each finding"
-            if any(each.message for each in entry.findings)
-            else "correct the cause and let the node attest again, or accept the values with "
-            "`souverixctl set baseline`",
+            "see docs/how-to/attest-the-boot.md for how to resolve each finding"
+            if any(finding.message for finding in entry.findings)
+            else (
+                "fix the mismatch and request a new attestation, or accept the measured values with "
+                "`souverixctl set baseline`"
+            ),
         )
 
 
-def _proved(attestation: attestation_pb2.Attestation) -> Iterator[str]:
-    """Yields the lines about what a TPM has proved."""
+def _format_tpm_evidence(attestation: attestation_pb2.Attestation) -> Iterator[str]:
+    """Yields the lines that describe an attestation's TPM evidence."""
     if not attestation.attestation.HasField("tpm"):
-        yield "Proved by a TPM: nothing. The statement is signed with a key in a file."
+        yield "No TPM evidence. The attestation is signed with a file-based key."
         return
     tpm, boot = attestation.attestation.tpm, attestation.attestation.tpm.boot
     if not attestation.HasField("binding"):
-        yield "Said by a TPM, with a key that this controller does not know as the node's present one:"
+        yield "Reported by a TPM whose key this controller does not recognize as the node's current key:"
     elif attestation.binding.evidence:
-        yield "Proved by the node's TPM:"
+        yield "Attested by the node's TPM:"
     else:
-        yield "Proved by the node's TPM, which could be a simulator (no list, manufacturer or person confirms it):"
+        yield (
+            "Attested by the node's TPM, which could be a simulator (not confirmed by an endorsement key "
+            "list, a manufacturer certificate or a user):"
+        )
     yield f"  boots          {tpm.counters.reset_count}"
     if tpm.HasField("counter_regression"):
-        yield f"  counters       stepped back {age(tpm.counter_regression, 'time')} ago: a clone, or a snapshot"
+        yield (
+            f"  counters       regressed {age(tpm.counter_regression, 'time')} ago: the TPM was cloned or "
+            "restored from a snapshot"
+        )
     yield f"  boot log       {enum_field_name(boot, 'log_state')}: {boot.message}"
     secure_boot = enum_field_name(boot, "secure_boot").lower() if boot.secure_boot else "unknown"
     yield f"  secure boot    {secure_boot}"
     for number, digest in enumerate(boot.programs, 1):
         yield f"  EFI program {number:<2} {digest}"
     if tpm.kernel_artifact:
-        yield f"  kernel         as stated by {tpm.kernel_artifact}"
+        yield f"  kernel         declared by {tpm.kernel_artifact}"
 
 
-def _show(session: Session, attestation: attestation_pb2.Attestation) -> None:
+def _show_attestation(session: Session, attestation: attestation_pb2.Attestation) -> None:
     output, entry = session.output, attestation.attestation
     if not attestation.HasField("attestation"):
-        output.line("the controller knows no attestation of this node")
+        output.line("no attestation recorded for this node")
         return
-    verified = "never verified"
+    verified_text = "never verified"
     if entry.HasField("last_verified_time"):
-        verified = f"verified {age(entry, 'last_verified_time')} ago"
-    since = f"since {age(entry, 'transition_time')}"
-    output.line(word(entry, "state"), entry.reason, since, verified)
+        verified_text = f"verified {age(entry, 'last_verified_time')} ago"
+    state_age = f"for {age(entry, 'transition_time')}"
+    output.line(word(entry, "state"), entry.reason, state_age, verified_text)
     if entry.measurements_digest:
         output.line(f"measurements {entry.measurements_digest}")
     for finding in entry.findings:
         if finding.message:
             output.line(f"{finding.register}: {finding.message}")
-    if of_registers := [each for each in entry.findings if not each.message]:
-        show_table(session, FINDINGS, of_registers)
+    if register_findings := [finding for finding in entry.findings if not finding.message]:
+        show_table(session, FINDING_COLUMNS, register_findings)
         parts = [
-            [each.register, part.name, part.digest]
-            for each in entry.findings
-            for part in each.parts
+            [finding.register, part.name, part.digest]
+            for finding in entry.findings
+            for part in finding.parts
         ]
-        empty_note = "the parts of the registers were not measured"
+        empty_note = "no detailed measurements are available for these registers"
         output.table(("REGISTER", "PART", "DIGEST"), parts, empty_note)
     if entry.measurements_digest:
-        for line in _proved(attestation):
+        for line in _format_tpm_evidence(attestation):
             output.line(line)
-        output.line("Said by the node's software, which root on the node can change:")
-    pinned = {each.register: each.value for each in attestation.baseline.registers}
+        output.line(
+            "Self-reported by the node's software (can be forged with root access to the node):"
+        )
+    pinned = {pin.register: pin.value for pin in attestation.baseline.registers}
     registers: Columns = {
         "REGISTER": "register",
         "MEASURED": "value",
         "PINNED": lambda register: pinned.get(register.register, ""),
     }
-    show_table(session, registers, entry.registers, "nothing was measured")
+    show_table(session, registers, entry.registers, "no measurements")
     if attestation.baseline.updates:
-        show_table(session, UPDATES, attestation.baseline.updates)
+        show_table(session, UPDATE_COLUMNS, attestation.baseline.updates)

@@ -1,4 +1,4 @@
-"""Reads the files of certificate authorities: directories, requests, certificates and passphrases."""
+"""Reads CA directories, certificate signing requests, certificates and passphrase files."""
 
 from __future__ import annotations
 
@@ -26,43 +26,43 @@ from souverix.trust.files import (
     read_authority,
 )
 
-#: The certificate and those above it. Used if the private key is on another machine.
+#: The certificate chain file, written instead of identity.pem when the private key is on another machine.
 CHAIN_FILE = "chain.pem"
 
-#: Longest passphrase in a file. A longer first line is not a passphrase.
+#: The maximum number of bytes read from a passphrase file.
 MAX_PASSPHRASE_BYTES = 1024
 
-#: Largest number of certificates in a file that is shown: a full chain and all roots that can follow it.
+#: The maximum number of certificates read from one file: a full chain followed by all trusted roots.
 MAX_SHOWN_CERTIFICATES = MAX_ROOTS + 12
 
 
 class _FileExists(ClientError):
-    """An existing file would have to be overwritten."""
+    """An output file already exists."""
 
     exit_code = ExitCode.CONFLICT
 
 
-def require_new(directory: Path, *names: str) -> None:
+def require_files_absent(directory: Path, *names: str) -> None:
     """Raises `ClientError` if one of the files already exists."""
     for name in names:
         if (directory / name).exists():
             raise _FileExists(
-                f"{directory / name} already exists and is not overwritten",
-                "choose another place with --out, or move the file",
+                f"{directory / name} already exists and will not be overwritten",
+                "choose a different path with --out, or move the existing file",
             )
 
 
-def make_directory(directory: Path) -> None:
+def create_private_directory(directory: Path) -> None:
     """Creates a directory that only its owner can access, if it does not exist."""
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
 
 
-def open_authority(directory: Path, passphrase: bytes | None) -> Authority:
-    """Reads the authority in a directory. Asks for a missing passphrase or PIN. Raises `TrustError` and `OSError`."""
+def load_ca(directory: Path, passphrase: bytes | None) -> Authority:
+    """Loads the CA in a directory, prompting for a passphrase or PIN if needed. Raises `TrustError` or `OSError`."""
     if not authority_key_is_encrypted(directory):
         passphrase = None
     elif passphrase is None:
-        passphrase = ask_passphrase(f"Passphrase of {directory / AUTHORITY_KEY_FILE}")
+        passphrase = ask_passphrase(f"Passphrase for {directory / AUTHORITY_KEY_FILE}")
     read_key = partial(read_authority_key, ask_pin=ask_passphrase)
     return read_authority(directory, passphrase, datetime.now(UTC), read_key)
 
@@ -73,24 +73,24 @@ def ask_passphrase(prompt: str, *, twice: bool = False) -> bytes:
     return passphrase.encode()
 
 
-# Types of options, which read the file. They raise `TrustError` and `OSError`.
+# The following functions are used as click option types. They raise `TrustError` or `OSError`.
 
 
-def passphrase_in(path: str) -> bytes:
+def read_passphrase_file(path: str) -> bytes:
     """Returns the passphrase on the first line of a file."""
     with open(path, "rb") as file:
         return file.readline(MAX_PASSPHRASE_BYTES).rstrip(b"\r\n")
 
 
-def key_in_request(path: str) -> EllipticCurvePublicKey:
+def read_csr_public_key(path: str) -> EllipticCurvePublicKey:
     """Returns the public key in a certificate request."""
     return requested_key(read_bounded(Path(path), MAX_REQUEST_BYTES))
 
 
-def certificates_at(path: str) -> tuple[x509.Certificate, ...]:
-    """Returns the certificates in a file, PEM or DER, or those in the most informative file of a directory.
+def load_certificates(path: str) -> tuple[x509.Certificate, ...]:
+    """Reads the certificates in a PEM or DER file, or in a directory's identity, chain, CA or roots file.
 
-    Raises `FilesUnusable` if a directory holds no such file.
+    For a directory, the first of those files that exists is used. Raises `FilesUnusable` if there is none.
     """
     file = Path(path)
     if file.is_dir():

@@ -1,4 +1,4 @@
-"""Revokes certificates and lists revocations. The verbs that create certificates are in `pki`."""
+"""Commands that revoke certificates and list revocations. The commands that issue certificates are in `pki`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 from cryptography import x509
 
 from souverix.cli import options
-from souverix.cli.commands.trust.authority_files import certificates_at
+from souverix.cli.commands.trust.authority_files import load_certificates
 from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import format_time, time_ago
 from souverix.cli.requests import send
@@ -23,7 +23,7 @@ from souverix.v1 import revocation_pb2
 
 
 def format_revoked(revoked: revocation_pb2.RevokedCertificates) -> str:
-    """Describes in a few words what is revoked."""
+    """Formats the fingerprint, serial number or identity that a revocation covers."""
     match revoked.WhichOneof("kind"):
         case "fingerprint":
             return f"sha256 {revoked.fingerprint}"
@@ -34,10 +34,10 @@ def format_revoked(revoked: revocation_pb2.RevokedCertificates) -> str:
             return f"{revoked.identity.principal} issued before {before}"
 
 
-def renewal_warning(revocation: revocation_pb2.Revocation) -> str:
-    """Returns a warning if certificates renewed from the revoked one may still be valid, else an empty text.
+def format_renewal_warning(revocation: revocation_pb2.Revocation) -> str:
+    """Returns a warning if renewals of the revoked certificate may still be valid, or an empty string otherwise.
 
-    The warning contains the command that revokes them too.
+    The warning includes the command that revokes those renewals.
     """
     spec = revocation.spec
     principal = spec.principal or "KIND:NAME"
@@ -45,90 +45,90 @@ def renewal_warning(revocation: revocation_pb2.Revocation) -> str:
         return ""
     if spec.certificates.HasField("serial_number"):
         consequence = (
-            "certificates that were renewed from it stay valid, because certificates name their predecessors only by"
-            " fingerprint"
+            "renewals of this certificate stay valid, because certificates identify their "
+            "predecessors by fingerprint, not by serial number"
         )
     else:
         consequence = (
-            "certificates that were renewed from it are revoked too, if they name it: each certificate names the first"
-            " one and the fifteen before it. If somebody else has used it for longer, other certificates may still be"
-            " valid"
+            "renewals of this certificate are also revoked if they list it as a predecessor. A "
+            "certificate lists only the original and its last 15 predecessors, so an attacker who "
+            "has renewed it more often may still have a valid certificate"
         )
     return (
-        f"{consequence}; to revoke all certificates of this identity:"
-        f" souverixctl pki revoke {principal} --domain {revocation.domain}"
+        f"{consequence}; to revoke all certificates for this identity, run: souverixctl pki revoke "
+        f"{principal} --domain {revocation.domain}"
     )
 
 
 @click.command(
-    "revoke", cls=Verb, short_help="Revoke one certificate, or all certificates of an identity."
+    "revoke", cls=Verb, short_help="Revoke one certificate, or all certificates for an identity."
 )
 @click.argument("identity__principal", metavar="[KIND:NAME]", required=False)
 @option(
     "--domain DOMAIN",
-    "Domain whose authority issued the certificate. Default: as in the certificate file, else the domain of the"
-    " controller that you ask.",
+    "Domain whose CA issued the certificate. Default: taken from --certificate, or else the "
+    "controller's domain.",
 )
 @option(
     "--certificate FILE",
-    "Revoke one certificate: its file in PEM or DER, or its directory.",
+    "Revoke the certificate in this PEM file, DER file or directory.",
     "certificates",
-    type=certificates_at,
+    type=load_certificates,
 )
-@option("--fingerprint HEX", "Revoke one certificate, by its SHA-256 fingerprint.")
-@option("--serial HEX", "Revoke one certificate, by its serial number.", "serial_number")
+@option("--fingerprint HEX", "Revoke the certificate with this SHA-256 fingerprint.")
+@option("--serial HEX", "Revoke the certificate with this serial number.", "serial_number")
 @option(
     "--issued-before TIME",
-    "For KIND:NAME: revoke the certificates issued before this time, 2026-02-27T03:45:00Z or a DURATION ago."
-    " Default: now.",
+    "With KIND:NAME, revoke certificates issued before this time: 2026-02-27T03:45:00Z, or a "
+    "relative duration such as 2h. Default: now.",
     "identity__issued_before",
     type=time_ago,
 )
 @option(
     "--expires TIME",
-    "For --fingerprint and --serial: when the certificate expires. The revocation can be removed afterwards."
-    " Default: never.",
+    "With --fingerprint or --serial, the certificate's expiry time, after which the revocation can "
+    "be removed. Default: never.",
     "certificate_expire_time",
     type=time_ago,
 )
-@option("--reason TEXT", "The reason, for people.", required=True)
+@option("--reason TEXT", "Reason for the revocation.", required=True)
 @options.change_options
 def revoke(
     session: Session, certificates: tuple[x509.Certificate, ...] | None, **given: Any
 ) -> None:
-    """Revoke all present certificates of an identity, or a single certificate. This cannot be undone.
+    """Revoke one certificate, or all existing certificates for an identity. This cannot be undone.
 
-    As soon as a controller knows a revocation, it refuses new calls and ends open streams with the certificate.
+    Once a controller receives the revocation, it rejects new requests and closes open streams that use the certificate.
 
-    KIND is controller, node, relay or user. You can issue new certificates for the identity immediately. Certificates
-    that were renewed from a revoked one are revoked too; a machine then needs a new token. With --serial, only the
-    certificate itself is revoked.
+    KIND is controller, node, relay or user. You can issue new certificates for the identity immediately. Renewals of a
+    revoked certificate are also revoked, so the machine needs a new join token. The exception is --serial, which
+    revokes only that one certificate.
 
     \b
     souverixctl pki revoke node:edge-7 --domain edge-zone-a1 --reason "stolen from the mast"
     souverixctl pki revoke --certificate alice/ --reason "laptop lost"
     souverixctl pki revoke --fingerprint 5f2a… --domain region-a --reason "key was logged"
     """
-    named = [given[each] for each in ("identity__principal", "fingerprint", "serial_number")]
-    if sum(map(bool, (certificates, *named))) != 1:
+    selectors = [given[key] for key in ("identity__principal", "fingerprint", "serial_number")]
+    if sum(map(bool, (certificates, *selectors))) != 1:
         raise BadInput(
-            "give exactly one certificate or identity",
-            "use one of KIND:NAME, --certificate, --fingerprint and --serial",
+            "exactly one certificate or identity is required",
+            "use one of KIND:NAME, --certificate, --fingerprint or --serial",
         )
     if given["identity__issued_before"] and not given["identity__principal"]:
-        raise BadInput("--issued-before works only with KIND:NAME", "remove it")
+        raise BadInput("--issued-before requires KIND:NAME", "DROPHINT")
     if given["certificate_expire_time"] and not (given["fingerprint"] or given["serial_number"]):
-        raise BadInput("--expires works only with --fingerprint or --serial", "remove it")
+        raise BadInput("--expires requires --fingerprint or --serial", "DROPHINT")
     request = revocation_pb2.RevokeCertificateRequest()
     if certificates:
         identity = identity_of(certificates[0])
         request.certificate = to_der(certificates[0])
         request.domain = "" if identity.kind is Kind.AUTHORITY else identity.domain
     reply = send(session, request, given)
-    revoked = reply.revocation
-    done = f"revoked in {revoked.domain}: {format_revoked(revoked.spec.certificates)}"
+    revocation = reply.revocation
+    done = f"revoked in {revocation.domain}: {format_revoked(revocation.spec.certificates)}"
     present_write(session, reply, done)
-    warning = renewal_warning(revoked)
+    warning = format_renewal_warning(revocation)
     if warning:
         session.output.warn(warning)
 
@@ -144,11 +144,11 @@ REVOCATIONS = Resource(
         Key("REVOKED"): lambda revocation: format_revoked(revocation.spec.certificates),
         Minor("BY"): "update_principal",
         "AGE": "spec.revoke_time",
-        "UNTIL": exact_time("spec.expire_time"),
+        "EXPIRES": exact_time("spec.expire_time"),
         "REASON": "spec.reason",
     },
     filters=(
-        option("--of KIND:NAME", "Only revocations of this identity.", "principal"),
+        option("--of KIND:NAME", "Show only revocations for this identity.", "principal"),
         option("--expired", "Include revocations of expired certificates.", "show_expired"),
     ),
 )

@@ -1,4 +1,4 @@
-"""The TPMs that a domain knows: its list of endorsement keys, and the manufacturers that it trusts."""
+"""Commands that manage a domain's registered TPM endorsement keys and trusted TPM manufacturers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.trust.endorsement_csv import KeyList, Line
+from souverix.cli.commands.trust.endorsement_csv import EndorsementKeyFile, EndorsementKeyRow
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
@@ -25,16 +25,16 @@ from souverix.tpm.endorsement import UNUSABLE, read_certificate
 from souverix.trust.bounded_files import read_bounded
 from souverix.v1 import endorsement_pb2, enrollment_pb2
 
-#: Entries of one request: the most that a controller takes.
-BATCH_ENTRIES = 200
+#: The maximum number of entries that a controller accepts per request.
+MAX_BATCH_ENTRIES = 200
 
-#: Largest file: about 30,000 lines with certificates.
+#: The input file size limit, enough for about 30,000 rows with certificates.
 MAX_FILE_BYTES = 64 * 1024 * 1024
 
-#: Problems that are printed. More than these mostly have one cause.
+#: The maximum number of errors to print. Larger numbers of errors usually share a single cause.
 MAX_PROBLEMS = 50
 
-KEYS = Resource(
+ENDORSEMENT_KEYS = Resource(
     message=endorsement_pb2.EndorsementKey,
     noun="endorsement key",
     plural="endorsement keys",
@@ -44,28 +44,33 @@ KEYS = Resource(
         "KEY": scoped_id,
         "NODE": "spec.node",
         "ENROLLED": "enroll_time",
-        Minor("LISTED BY"): "update_principal",
+        Minor("REGISTERED BY"): "update_principal",
         "AGE": "update_time",
         Wide("FINGERPRINT"): "spec.fingerprint",
     },
-    filters=(option("--node NODE", "Only the entries for this node."),),
+    filters=(option("--node NODE", "Show only keys for this node."),),
 )
-KEYS.add_get("Their TPMs enroll without a token. An id is the first 20 digits of the fingerprint.")
-KEYS.add_describe()
-KEYS.add_delete("A node that has enrolled with it stays enrolled, until you revoke it.")
+ENDORSEMENT_KEYS.add_get(
+    "A TPM with a registered key can enroll without a token. A key's ID is the first 20 digits of its "
+    "fingerprint."
+)
+ENDORSEMENT_KEYS.add_describe()
+ENDORSEMENT_KEYS.add_delete(
+    "A node that enrolled with this key stays enrolled until you revoke its certificate."
+)
 
 
 @verbs.create.command("endorsement-keys")
 @click.argument("domain")
-@option("-f --file FILE", "The list, in CSV.", type=options.FILE, required=True)
-@option("--node-column NAME", "The column with the names of the nodes.", default="node")
+@option("-f --file FILE", "CSV file to import.", type=options.FILE, required=True)
+@option("--node-column NAME", "Column that contains the node names.", default="node")
 @option(
     "--key-column NAME",
-    "The column with the keys. Default: fingerprint, public_key or certificate.",
+    "Column that contains the keys. Default: fingerprint, public_key or certificate.",
 )
 @option(
     "--replace",
-    "Let lines name nodes that exist, so that these TPMs can become them, and replace entries of the same domain.",
+    "Allow the imported TPMs to take over existing nodes, and overwrite existing entries in the same domain.",
 )
 @options.write_options
 def import_keys(
@@ -76,42 +81,51 @@ def import_keys(
     key_column: str | None,
     **given: Any,
 ) -> None:
-    """Import a manufacturer's list of TPMs. Each can then enroll without a token, as the node that its line names.
+    """Import TPM endorsement keys from a manufacturer's CSV file.
 
-    A key is its SHA-256 fingerprint, or the public key or its certificate in PEM or base64. The optional columns
-    "domain", "tags" and "label.NAME" set the domain, tags and labels of a new node. Other columns are ignored.
+    Each TPM can then enroll without a token, as the node named in its row. A key is given as a SHA-256 fingerprint, or
+    as a public key or certificate in PEM or base64. The optional columns "domain", "tags" and "label.NAME" set the new
+    node's domain, tags and labels. Other columns are ignored.
 
-    All lines are checked before one is written. You can repeat the command: what is listed already stays.
+    All rows are validated before any are imported. It is safe to run the command again, because keys that are already
+    registered are left unchanged.
 
     \b
     souverixctl create endorsement-keys edge-zone-a1 -f delivery.csv --dry-run
     souverixctl create endorsement-keys edge-zone-a1 -f delivery.csv --node-column serial --key-column ek
     """
-    content = KeyList(read_bounded(file, MAX_FILE_BYTES), domain, node_column, key_column)
-    if not content.lines and not content.problems:
-        raise BadInput(f"{file} has no line with a key", "add one below the names of the columns")
-    if content.ignored and session.output.is_table:
-        session.output.note(f"ignored columns: {', '.join(content.ignored)}")
-    batches = list(_batches(content.lines))
-    replies = _send_all(session, batches, {**given, "validate_only": True})
+    key_list = EndorsementKeyFile(
+        read_bounded(file, MAX_FILE_BYTES), domain, node_column, key_column
+    )
+    if not key_list.lines and not key_list.problems:
+        raise BadInput(f"{file} contains no keys", "add at least one row after the header")
+    if key_list.ignored and session.output.is_table:
+        session.output.note(f"ignored columns: {', '.join(key_list.ignored)}")
+    batches = list(_split_into_batches(key_list.lines))
+    replies = _send_batches(session, batches, {**given, "validate_only": True})
     for batch, reply in zip(batches, replies, strict=True):
-        content.problems |= {batch[at].number: text for at, text in reply.problems.items()}
-    if content.problems:
-        for number, text in sorted(content.problems.items())[:MAX_PROBLEMS]:
+        key_list.problems |= {batch[index].number: text for index, text in reply.problems.items()}
+    if key_list.problems:
+        for number, text in sorted(key_list.problems.items())[:MAX_PROBLEMS]:
             session.output.warn(f"line {number}: {text}")
         raise BadInput(
-            f"{counted(len(content.problems), 'line')} of {file} cannot be listed, so nothing was written",
-            "correct or remove them, and repeat the command",
+            f"{file} has {counted(len(key_list.problems), 'invalid line')}; nothing was imported",
+            "fix or remove the lines listed above and run the command again",
         )
     if not given["validate_only"]:
         pairs = zip(batches, replies, strict=True)
-        due = [batch for batch, reply in pairs if reply.changed_count or given["durable_at"]]
-        # The reply to a repeated request has no count, so that of the check is shown.
-        warn_of_writes(session, [each.receipt for each in _send_all(session, due, given)])
-    changed = sum(each.changed_count for each in replies)
-    done = "would be listed (--dry-run)" if given["validate_only"] else "listed"
-    text = f"{counted(changed, 'endorsement key')} {done}, {len(content.lines) - changed} unchanged"
-    total = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed)
+        batches_to_write = [
+            batch for batch, reply in pairs if reply.changed_count or given["durable_at"]
+        ]
+        # The reply to a retried request has no count, so report the count from the validation pass.
+        warn_of_writes(
+            session,
+            [response.receipt for response in _send_batches(session, batches_to_write, given)],
+        )
+    changed_count = sum(reply.changed_count for reply in replies)
+    outcome = "would be imported (--dry-run)" if given["validate_only"] else "listed"
+    text = f"{counted(changed_count, 'endorsement key')} {outcome}, {len(key_list.lines) - changed_count} unchanged"
+    total = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed_count)
     present(session, total, lambda: session.output.line(text))
 
 
@@ -119,10 +133,10 @@ def import_keys(
 @click.argument("domain", default="")
 @listing.options(formats=())
 def show_join_command(session: Session, domain: str) -> None:
-    """Print the command with which nodes join by their TPM. It has no secret, so it can be in an image.
+    """Print the command that enrolls a node using its TPM.
 
-    DOMAIN's controller must be reachable. Without DOMAIN, it is the controller that you ask. You need the role
-    domain-admin there.
+    The printed command contains no secrets, so you can include it in an OS image. DOMAIN defaults to the controller's
+    own domain. Its controller must be reachable, and you need the domain-admin role in it.
 
     \b
     souverixctl get join-command edge-zone-a1
@@ -132,29 +146,29 @@ def show_join_command(session: Session, domain: str) -> None:
     command = session.connection.call(request).tpm_join_command
     if not command:
         raise ClientError(
-            "the controller has not said where it is reached",
-            "upgrade it, and set listen.enrollment_address and listen.host",
+            "the controller does not advertise an enrollment address",
+            "set listen.enrollment_address and listen.host in the controller configuration",
         )
     reply = enrollment_pb2.CreateJoinTokenResponse(tpm_join_command=command)
     present(session, reply, lambda: session.output.line(command))
 
 
-def _batches(lines: list[Line]) -> Iterator[list[Line]]:
-    by_domain: dict[str, list[Line]] = {}
+def _split_into_batches(lines: list[EndorsementKeyRow]) -> Iterator[list[EndorsementKeyRow]]:
+    by_domain: dict[str, list[EndorsementKeyRow]] = {}
     for line in lines:
         by_domain.setdefault(line.domain, []).append(line)
-    for some in by_domain.values():
-        for start in range(0, len(some), BATCH_ENTRIES):
-            yield some[start : start + BATCH_ENTRIES]
+    for domain_lines in by_domain.values():
+        for start in range(0, len(domain_lines), MAX_BATCH_ENTRIES):
+            yield domain_lines[start : start + MAX_BATCH_ENTRIES]
 
 
-def _send_all(
-    session: Session, batches: list[list[Line]], given: Mapping[str, Any]
+def _send_batches(
+    session: Session, batches: list[list[EndorsementKeyRow]], given: Mapping[str, Any]
 ) -> list[endorsement_pb2.ImportEndorsementKeysResponse]:
-    """Sends a request for each batch. Raises `Refused`, after it has said how far it came."""
-    replies, is_check = [], given["validate_only"]
+    """Sends one request per batch. On failure, prints the line where it stopped and raises `Refused`."""
+    replies, is_dry_run = [], given["validate_only"]
     with session.output.progress() as progress:
-        for batch in progress.track(batches, description="checking" if is_check else "writing"):
+        for batch in progress.track(batches, description="checking" if is_dry_run else "writing"):
             number, domain, _ = batch[0]
             request = endorsement_pb2.ImportEndorsementKeysRequest(
                 domain=domain, entries=[line.entry for line in batch]
@@ -163,28 +177,35 @@ def _send_all(
             try:
                 replies.append(send(session, request, {**given, "request_id": request_id}))
             except Refused:
-                left = "nothing was written" if is_check else "repeat the command to write the rest"
-                session.output.warn(f"stopped at line {number}, for domain {domain}; {left}")
+                advice = (
+                    "nothing was imported"
+                    if is_dry_run
+                    else "run the command again to import the rest"
+                )
+                session.output.warn(f"stopped at line {number}, for domain {domain}; {advice}")
                 raise
     return replies
 
 
-def _certificates(
+def _read_certificate_files(
     context: click.Context, _: click.Parameter, paths: tuple[Path, ...]
 ) -> str | None:
-    """Returns the certificates of some files in PEM, without anything else that they hold."""
-    found = []
+    """Reads the certificates in the given files and returns them as one PEM string, dropping any other content."""
+    certificates = []
     for path in paths:
         data = read_bounded(path, MAX_FILE_BYTES)
         try:
-            found += (
+            certificates += (
                 x509.load_pem_x509_certificates(data)
                 if b"-----BEGIN" in data
                 else [read_certificate(data)]
             )
         except UNUSABLE as error:
-            raise BadInput(f"{path} has no certificate in PEM or DER, or a damaged one") from error
-    return "".join(each.public_bytes(Encoding.PEM).decode() for each in found) or None
+            raise BadInput(f"{path} contains no valid PEM or DER certificate") from error
+    return (
+        "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
+        or None
+    )
 
 
 MANUFACTURERS = Resource(
@@ -203,17 +224,22 @@ MANUFACTURERS = Resource(
     spec_options=(
         option(
             "--certificates FILE",
-            "All roots and intermediate authorities of the manufacturer, in PEM or DER. Repeatable.",
+            "The manufacturer's complete set of root and intermediate CA certificates, in PEM or "
+            "DER. Repeatable.",
             type=options.FILE,
             multiple=True,
-            callback=_certificates,
+            callback=_read_certificate_files,
         ),
     ),
 )
 MANUFACTURERS.add_get(
-    "A manufacturer's certificate proves that a TPM is real, in its domain and below. It admits no node."
+    "A trusted manufacturer's certificate proves that a TPM is genuine, but does not by itself allow "
+    "a node to enroll. Trust applies to the domain and its subdomains."
 )
 MANUFACTURERS.add_describe()
 MANUFACTURERS.add_create("--certificates root.pem --certificates intermediates.pem")
 MANUFACTURERS.add_set("--certificates root.pem --certificates intermediates.pem")
-MANUFACTURERS.add_delete("Nodes with its TPMs stay enrolled, but it no longer vouches for them.")
+MANUFACTURERS.add_delete(
+    "Nodes with this manufacturer's TPMs stay enrolled, but its certificates no longer prove that those "
+    "TPMs are genuine."
+)

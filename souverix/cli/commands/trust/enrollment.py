@@ -1,6 +1,6 @@
-"""Enrollment into a domain: tokens, and machines that wait for approval.
+"""Commands that manage join tokens and enrollments, including machines awaiting approval.
 
-A token is named DOMAIN/ID, an enrollment DOMAIN/NODE.
+A token is named DOMAIN/ID, and an enrollment is named DOMAIN/NODE.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import click
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.commands.trust.authority_files import require_new
+from souverix.cli.commands.trust.authority_files import require_files_absent
 from souverix.cli.options import plain
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import time_in
@@ -27,12 +27,12 @@ from souverix.settings.options import combined, option
 from souverix.trust.files import write_file
 from souverix.v1 import enrollment_pb2
 
-#: Digits of a key's fingerprint in a table; `-o json` has all digits.
+#: The number of key fingerprint digits shown in tables. `-o json` has the full fingerprint.
 KEY_DIGITS = 16
 
 
-#: The options that name the holder of a token, and its kind.
-_NAMING_OPTIONS = {"child": "CONTROLLER", "replica": "REPLICA", "user": "USER"}
+#: Maps each option that names a token's holder to the enrollment kind that it implies.
+_HOLDER_OPTIONS = {"child": "CONTROLLER", "replica": "REPLICA", "user": "USER"}
 
 
 TOKENS = Resource(
@@ -43,7 +43,7 @@ TOKENS = Resource(
     example="edge-zone-a1/3f9a01c2de",
     columns={
         "TOKEN": scoped_id,
-        "FOR": lambda token: _holder(token.spec),
+        "FOR": lambda token: _format_holder(token.spec),
         "APPROVAL": lambda token: "needed" if token.spec.needs_approval else "",
         "STATE": "state",
         "EXPIRES": "spec.expire_time",
@@ -54,18 +54,20 @@ TOKENS = Resource(
         Wide("TAGS"): lambda token: ",".join(token.spec.node_spec.tags),
         "REASON": "spec.reason",
     },
-    filters=(option("--open", "Only tokens that can still be used.", "states", flag_value="OPEN"),),
+    filters=(
+        option("--open", "Show only tokens that can still be used.", "states", flag_value="OPEN"),
+    ),
 )
 
 
-def _reason(enrollment: enrollment_pb2.Enrollment) -> str:
-    """Returns the reason of the decision. For a TPM, also its node and manufacturer, and why it waits."""
+def _format_reason(enrollment: enrollment_pb2.Enrollment) -> str:
+    """Formats the reason for an enrollment's status. For a TPM enrollment, includes the node and manufacturer."""
     tpm = enrollment.tpm
     if not tpm.endorsement_key:
         return enrollment.reason
     is_pending = enrollment.stage == enrollment_pb2.ENROLLMENT_STAGE_PENDING
     reason = tpm.wait_reason if is_pending else enrollment.reason
-    return f"TPM for {tpm.node}, manufacturer {tpm.manufacturer or 'not proved'}" + (
+    return f"TPM for {tpm.node}, manufacturer {tpm.manufacturer or 'unverified'}" + (
         f": {reason}" if reason else ""
     )
 
@@ -82,23 +84,26 @@ ENROLLMENTS = Resource(
         ),
         "KIND": "kind",
         "STAGE": "stage",
-        "FROM": "source",
+        "SOURCE": "source",
         "AGE": "request_time",
         "KEY": lambda enrollment: (enrollment.tpm.endorsement_key or enrollment.key_fingerprint)[
             :KEY_DIGITS
         ],
         Minor("DECIDED BY"): "decide_principal",
-        "REASON": _reason,
+        "REASON": _format_reason,
     },
     filters=(
         option(
-            "--pending", "Only machines that wait for approval.", "stages", flag_value="PENDING"
+            "--pending",
+            "Show only machines that are awaiting approval.",
+            "stages",
+            flag_value="PENDING",
         ),
     ),
 )
 
 
-def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
+def _format_holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     kind = plain(enum_field_name(spec, "kind"))
     if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and not spec.name:
         return f"{kind} (hidden)"  # Only the child's parent can decrypt the name.
@@ -109,21 +114,19 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     return f"{kind} {name}" if (name := spec.node or spec.name) else f"any {kind}"
 
 
-@verbs.create.command(
-    "token", short_help="Create a token with which a node, a controller or a person joins."
-)
+@verbs.create.command("token", short_help="Create a join token for a node, controller or user.")
 @click.argument("domain", default="")
-@option("--node NODE", "The only node that may use the token. Default: any new node.")
-@option("--relay", "The token is for a relay. Default: for a node.")
+@option("--node NODE", "Restrict the token to this node. Default: any new node.")
+@option("--relay", "Create a token for a relay instead of a node.")
 @option(
     "--uses N",
-    "How many new nodes may use the token. Default: one.",
+    "Number of new nodes that may use the token. Default: 1.",
     "max_uses",
     type=click.IntRange(min=1),
 )
-@option("--needs-approval", "An operator must approve each machine.")
+@option("--needs-approval", "Require an operator to approve each machine.")
 @combined(*NODES.spec_options)
-@option("--child ID", "The token is for the controller of a new domain with this id, below DOMAIN.")
+@option("--child ID", "Create a token for the controller of a new child domain with this ID.")
 @option(
     "--replace",
     "With --child: rebuild an existing domain whose controller and backups are lost. Using the token revokes the old "
@@ -131,38 +134,40 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @option(
     "--level",
-    "With --child: regional for a region, autonomous for a zone that syncs only by files. Default: local.",
+    "Authority level for --child: regional for a region, or autonomous for an air-gapped zone. "
+    "Default: local.",
     type=click.Choice(["regional", "local", "autonomous"]),
 )
 @option(
     "--replica ID",
-    "The token is for a further replica of DOMAIN's controller, with all its keys. It needs the role fleet-admin.",
+    "Create a token for an additional replica of DOMAIN's controller. The replica receives all of "
+    "the controller's keys. Requires the fleet-admin role.",
 )
-@option("--user NAME", "The token is for this person. It needs the role fleet-admin.")
+@option("--user NAME", "Create a token for this user. Requires the fleet-admin role.")
 @option(
     "--valid-for DURATION",
-    "How long the token can be used, at most 30d.",
+    "Time until the token expires, up to 30d.",
     "expire_time",
     type=time_in,
     default="24h",
 )
 @option(
     "--out FILE",
-    "Write the token to a new file that only you can read. Default: it is shown.",
+    "Write the token to a new file that only you can read, instead of printing it.",
     type=options.FILE,
 )
 @options.reason_option
 @options.write_options
 def create_token(session: Session, out: Path | None, relay: bool, **given: Any) -> None:
-    """Create a token with which a node, a controller or a person joins. It is shown only once.
+    """Create a join token for a node, controller or user. The token is shown only once.
 
-    The token also has the addresses of DOMAIN's controller, and the fingerprint of the root. That controller must hold
-    the domain's certificate authority. Without DOMAIN, it is the controller that you ask.
+    The token includes the addresses of DOMAIN's controller and the root CA fingerprint. That controller must host the
+    domain's CA. DOMAIN defaults to the controller's own domain.
 
-    New nodes get their tags, labels and other attributes from the token; a machine cannot choose them. You need the
-    same permissions as for `souverixctl create node` with these options.
+    New nodes get their tags, labels and other attributes from the token and cannot choose their own. You need the same
+    permissions as for `souverixctl create node` with these options.
 
-    Give the token to `souverix-node join`, `souverix-controller join` or `souverixctl auth join`.
+    Pass the token to `souverix-node join`, `souverix-controller join` or `souverixctl auth join`.
 
     \b
     souverixctl create token zone-1 --node edge-7 --out edge-7.token
@@ -173,11 +178,13 @@ def create_token(session: Session, out: Path | None, relay: bool, **given: Any) 
     souverixctl create token global --user bob
     """
     if out is not None:
-        require_new(out.parent, out.name)
-    named = {kind: given[option] for option, kind in _NAMING_OPTIONS.items() if given[option]}
-    if len(named) + bool(relay) > 1:
-        raise BadInput("a token is for one kind of holder", "give only one of its options")
-    kind, name = named.popitem() if named else ("RELAY" if relay else "NODE", None)
+        require_files_absent(out.parent, out.name)
+    names_by_kind = {
+        kind: given[option] for option, kind in _HOLDER_OPTIONS.items() if given[option]
+    }
+    if len(names_by_kind) + bool(relay) > 1:
+        raise BadInput("--child, --replica, --user and --relay are mutually exclusive", "DROPHINT")
+    kind, name = names_by_kind.popitem() if names_by_kind else ("RELAY" if relay else "NODE", None)
     request = enrollment_pb2.CreateJoinTokenRequest()
     fill(request.spec, {**given, "kind": kind, "name": name})
     fill(request.spec.node_spec, given)
@@ -187,8 +194,9 @@ def create_token(session: Session, out: Path | None, relay: bool, **given: Any) 
         write_file(out, f"{token}\n".encode(), private=True, replace=False)
     if session.output.is_table and reply.secret and not reply.full_token:
         session.output.warn(
-            "the controller has not said where it is reached, so only `souverix-node enroll` takes this token: "
-            "set listen.enrollment_address and listen.host"
+            "the controller does not advertise an enrollment address, so this token works only with "
+            "`souverix-node enroll`; set listen.enrollment_address and listen.host in the controller "
+            "configuration"
         )
     if out is not None:
         reply.ClearField("secret")
@@ -198,33 +206,38 @@ def create_token(session: Session, out: Path | None, relay: bool, **given: Any) 
         session.output.line(f"token:            {reply.full_token or reply.secret}")
         session.output.line(f"root fingerprint: {reply.root_fingerprint}")
         session.output.note(
-            "the token is not stored anywhere; everyone who has it can join with it"
+            "this token cannot be shown again; keep it secret, because anyone who has it can join"
         )
 
 
-TOKENS.add_get("Their secrets are not stored, and are not shown.")
+TOKENS.add_get("Token secrets are not stored, so they cannot be shown.")
 TOKENS.add_delete(
-    "It is still listed, as revoked. A machine that has already used it stays enrolled.",
+    "The token remains listed as revoked. Machines that have already used it stay enrolled.",
     method="Revoke",
 )
 ENROLLMENTS.add_get(
-    "KEY shows the first digits of the key's fingerprint; for a TPM, of its endorsement key. "
-    "A waiting machine shows the same digits."
+    "KEY shows the start of the machine's key fingerprint (for a TPM, the endorsement key). A "
+    "machine that is awaiting approval prints the same digits."
 )
 ENROLLMENTS.add_describe()
 add_wait(ENROLLMENTS, "stage=PENDING")
 
 
-def add_decisions(group: Verbs) -> None:
-    """Adds the commands that approve and reject a waiting machine."""
+def add_approval_commands(group: Verbs) -> None:
+    """Adds the commands that approve and reject a pending enrollment."""
     ENROLLMENTS.add_action(
         group,
         "Approve",
-        "The machine then receives its certificate. First compare its key with the one that it shows.",
+        "The machine then receives its certificate. Before approving, check that the key in `get "
+        "enrollments` matches the key printed on the machine.",
     )
     ENROLLMENTS.add_action(
         group,
         "Reject",
-        "The token of the machine cannot be used again.",
-        option("--reason TEXT", "The reason. The machine shows it too.", required=True),
+        "The machine's token cannot be used again.",
+        option(
+            "--reason TEXT",
+            "Reason for the rejection. It is also shown on the machine.",
+            required=True,
+        ),
     )

@@ -1,8 +1,7 @@
-"""Creates certificates: the root, an authority for each domain, and certificates of controllers, nodes, relays and
-users.
+"""`souverixctl pki`, which creates the root CA, domain CAs, and controller, node, relay and user certificates.
 
-It works on files, without a controller. Existing files are overwritten only on request, because a lost key cannot be
-restored.
+These commands work on local files, without a controller. They overwrite files only on request, because a lost key
+cannot be recovered.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from souverix.cli.commands.trust.authority_files import (
     CHAIN_FILE,
     ask_passphrase,
-    certificates_at,
-    key_in_request,
-    make_directory,
-    open_authority,
-    passphrase_in,
-    require_new,
+    create_private_directory,
+    load_ca,
+    load_certificates,
+    read_csr_public_key,
+    read_passphrase_file,
+    require_files_absent,
 )
 from souverix.cli.commands.trust.certificates import revoke
-from souverix.cli.commands.trust.enrollment import add_decisions
+from souverix.cli.commands.trust.enrollment import add_approval_commands
 from souverix.cli.commands.trust.root import group as root_group
 from souverix.cli.commands.trust.rotation import group as rotation_group
 from souverix.cli.errors import NotIntact
@@ -75,18 +74,15 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import MIN_PASSPHRASE, TlsKey, new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
 
-#: The file with the request that `pki request` writes beside the key.
+#: The CSR file that `pki request` writes next to the key.
 REQUEST_FILE = "request.csr"
 
-_LEAVES = [kind.value for kind in LEAF_LIFETIMES]
+_LEAF_KINDS = [kind.value for kind in LEAF_LIFETIMES]
 
 group = Verbs(
     "pki",
-    help="Issue and revoke certificates, and approve machines.\n\n"
-    "init, request, issue-ca, issue and inspect work on files, without a controller.\n\n"
-    "The root is kept offline and issues the authority of the root domain. The authority of each domain issues the"
-    " authorities of the domains below, and the certificates of its own controllers, nodes, relays and users. A"
-    " certificate is valid only within the subtree of its domain.\n\n"
+    help='"Issue and revoke certificates, and approve machines.\n\n'
+    '"\n\n'
     "\b\n"
     "On an offline machine, once:\n"
     "  souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase.txt --out root\n"
@@ -98,6 +94,22 @@ group = Verbs(
     "A certificate for a controller with this address, and one for a person:\n"
     "  souverixctl pki issue controller region-a-control --ca-dir ca-region-a --ip 192.0.2.7 --out tls\n"
     "  souverixctl pki issue user alice --ca-dir ca-region-a --out alice\n"
+    "  souverixctl pki inspect tls\n"
+    "init, request, issue-ca, issue and inspect work on local files, without a controller.\n\n"
+    "The root CA is kept offline and signs the root domain's CA. Each domain's CA signs the CAs of its child domains,"
+    " and the certificates of its own controllers, nodes, relays and users. A certificate is valid only within its"
+    " domain's subtree.\n\n"
+    "\b\n"
+    "On an offline machine, once:\n"
+    "  souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase.txt --out root\n"
+    "  souverixctl pki issue-ca global --ca-dir root --out ca-global\n"
+    "On the region's host, which keeps the private key:\n"
+    "  souverixctl pki request --ca-key --new-passphrase-file passphrase.txt --out ca-region-a\n"
+    "On the host with the parent CA:\n"
+    "  souverixctl pki issue-ca region-a --ca-dir ca-global --csr request.csr --out for-region-a\n"
+    "Issue a controller certificate and a user certificate:\n"
+    "  souverixctl pki issue controller region-a-control --ca-dir ca-region-a --ip 192.0.2.7 --out tls\n"
+    "  souverixctl pki issue user alice --ca-dir ca-region-a --out alice\n"
     "  souverixctl pki inspect tls\n",
     commands=[
         revoke,
@@ -106,84 +118,86 @@ group = Verbs(
         DeferredCommand(
             "pins",
             "souverix.cli.commands.trust.signing:group",
-            short_help="Change the signers that nodes have pinned.",
+            short_help="Update the release signers that nodes have pinned.",
         ),
         DeferredCommand(
             "key",
             "souverix.cli.commands.trust.key_files:group",
-            short_help="Put private keys into a PKCS#11 token, such as an HSM.",
+            short_help="Manage private keys in a PKCS#11 token, such as an HSM.",
         ),
         DeferredCommand(
             "admit",
             "souverix.cli.commands.trust.joining:admit",
-            short_help="Answer the request of a controller behind an air gap.",
+            short_help="Process a join request from an air-gapped controller.",
         ),
     ],
 )
-add_decisions(group)
+add_approval_commands(group)
 
 
-def _parse_life(text: str) -> timedelta:
+def _parse_lifetime(text: str) -> timedelta:
     return parse_duration(text).ToTimedelta()
 
 
-_authority_option = option(
+_ca_dir_option = option(
     "--ca-dir DIR",
-    f"Directory of the issuing authority: {AUTHORITY_KEY_FILE}, {AUTHORITY_FILE}, {ROOTS_FILE}.",
+    f"Directory of the issuing CA, containing {AUTHORITY_KEY_FILE}, {AUTHORITY_FILE} and {ROOTS_FILE}.",
     "above",
     type=FILE,
     required=True,
 )
 _out_option = option(
     "--out DIR",
-    "Directory for the new files. It is created if necessary. Existing files are not overwritten.",
+    "Output directory. Created if it does not exist. Existing files are not overwritten.",
     type=FILE,
     required=True,
 )
 _passphrase_option = option(
     "--passphrase-file FILE",
-    "File whose first line is the passphrase of the authority's key. Default: the program asks for it, if one is"
-    " needed.",
+    "File whose first line is the CA key's passphrase. Default: prompt if the key is encrypted.",
     "passphrase",
-    type=passphrase_in,
+    type=read_passphrase_file,
 )
 _new_passphrase_option = option(
     "--new-passphrase-file FILE",
-    "Encrypt the new key with the passphrase on the first line of this file. Default: not encrypted, readable only by"
-    " its owner.",
+    "Encrypt the new key with the passphrase on the first line of this file. By default, the key is "
+    "unencrypted and readable only by its owner.",
     "new_passphrase",
-    type=passphrase_in,
+    type=read_passphrase_file,
 )
 _csr_option = option(
     "--csr FILE",
-    "Certificate request from the owner of the key (PKCS #10, PEM or DER). Only its public key is used. Default:"
-    " a new key.",
+    "Certificate signing request (PKCS #10, PEM or DER). Only its public key is used. Default: "
+    "generate a new key.",
     "public_key",
-    type=key_in_request,
+    type=read_csr_public_key,
 )
 _key_option = new_key_option("--key-uri", "the new key")
 
 
-def _new_key(uri: KeyUri | None, passphrase: bytes | None) -> TlsKey:
+def _create_key(uri: KeyUri | None, passphrase: bytes | None) -> TlsKey:
     if uri and passphrase:
-        raise BadInput("a key in a PKCS#11 token has no passphrase", "give only one of the two")
+        raise BadInput(
+            "a passphrase cannot be used with --key-uri",
+            "omit the passphrase; a key in a PKCS#11 token is protected by the token's PIN",
+        )
     return ensure_authority_key(uri, ask_pin) if uri else new_tls_key()
 
 
 @group.command("init")
 @option(
     "--trust-domain NAME",
-    "DNS name of the federation, such as fleet.example; part of every identity.",
+    "DNS name of the federation, such as fleet.example. It becomes part of every identity.",
     required=True,
 )
 @option("--domain DOMAIN", "The root domain.", default="global")
 @_out_option
 @option(
     "--passphrase-file FILE",
-    f"File whose first line is the passphrase, at least {MIN_PASSPHRASE} characters. Default: the program asks for"
-    " it.",
+    f"File whose first line is the new passphrase (at least {MIN_PASSPHRASE} characters). Default: "
+    "prompt for it.",
     "passphrase",
-    type=passphrase_in,
+    type=read_passphrase_file,
 )
 @_key_option
 def init(
@@ -194,29 +208,29 @@ def init(
     passphrase: bytes | None,
     key_uri: KeyUri | None,
 ) -> None:
-    """Create the root: an encrypted private key and a certificate, valid for twenty years.
+    """Create the root CA, with an encrypted private key and a certificate that is valid for 20 years.
 
-    Do this on a machine without a network. Write down the fingerprint that is printed, and store the directory on two
-    separate media. You need it again only to issue the authority of the root domain. Every machine of the federation
-    needs its file roots.pem.
+    Run this on an offline machine. Record the printed fingerprint, and back up the directory to two separate media. The
+    directory is only needed again to issue the root domain's CA. Every machine in the federation needs a copy of
+    roots.pem.
 
     \b
     souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase.txt --out root
     """
-    require_new(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
+    require_files_absent(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
     if not (key_uri or passphrase):
         passphrase = ask_passphrase(
             f"New passphrase, at least {MIN_PASSPHRASE} characters", twice=True
         )
-    root = new_root(_new_key(key_uri, passphrase), trust_domain, domain, _now())
+    root = new_root(_create_key(key_uri, passphrase), trust_domain, domain, _now())
     key_pem = key_to_pem(root.key, passphrase)
-    make_directory(out)
+    create_private_directory(out)
     write_authority(out, root.certificates, key_pem)
     _print_certificate(session.output, out, root.certificate)
 
 
 @group.command("request")
-@option("--ca-key", "The key is for an authority.", "is_authority")
+@option("--ca-key", "Generate a key for a CA.", "is_authority")
 @_new_passphrase_option
 @_out_option
 @_key_option
@@ -227,43 +241,43 @@ def request(
     new_passphrase: bytes | None,
     out: Path,
 ) -> None:
-    """Create a key, and a request for its certificate. Do this on the machine that will use the key.
+    """Generate a private key and a certificate signing request (CSR).
 
-    The private key stays on this machine. Send the request to the authority. Only its public key is used; the
-    authority chooses the name in the certificate. Put the returned files (ca.pem or chain.pem, and roots.pem) beside
-    the key.
+    Run this on the machine that will use the key, and send only the CSR to the CA. The CA takes the public key from the
+    CSR and chooses the certificate's name itself. Put the returned files (ca.pem or chain.pem, and roots.pem) in the
+    same directory as the key.
 
     \b
     souverixctl pki request --ca-key --new-passphrase-file passphrase.txt --out ca-region-a
     """
     name = AUTHORITY_KEY_FILE if is_authority else "key.pem"
-    require_new(out, name, REQUEST_FILE)
+    require_files_absent(out, name, REQUEST_FILE)
     if key_uri and not is_authority:
-        raise BadInput("--key-uri is only for the key of an authority", "add --ca-key")
-    key = _new_key(key_uri, new_passphrase)
-    signed = new_request(key)
-    make_directory(out)
+        raise BadInput("--key-uri is only supported for CA keys", "add --ca-key")
+    key = _create_key(key_uri, new_passphrase)
+    csr = new_request(key)
+    create_private_directory(out)
     write_file(out / name, key_to_pem(key, new_passphrase), private=True, replace=False)
-    write_file(out / REQUEST_FILE, signed, private=False, replace=False)
-    session.output.line(f"send {out / REQUEST_FILE} to the authority; {out / name} stays here")
+    write_file(out / REQUEST_FILE, csr, private=False, replace=False)
+    session.output.line(f"send {out / REQUEST_FILE} to the CA; keep {out / name} on this machine")
 
 
 @group.command("issue-ca")
 @click.argument("domain")
-@_authority_option
+@_ca_dir_option
 @_passphrase_option
 @_csr_option
 @option(
     "--permit-dns DNS",
-    "DNS domain in which the authority may name servers, in addition to its own. Repeatable. The authorities"
-    " above must allow it too.",
+    "Additional DNS domain for which the CA may issue server certificates. Its parent CAs must also "
+    "permit the domain. Repeatable.",
     multiple=True,
 )
-@option("--no-delegate", "The authority can issue no authorities for domains below.")
+@option("--no-delegate", "Prevent the new CA from issuing subdomain CAs.")
 @option(
     "--lifetime DURATION",
-    f"How long the certificate is valid; never longer than its issuer. Default: {AUTHORITY_LIFETIME.days}d.",
-    type=_parse_life,
+    f"Certificate lifetime, capped at the issuer's expiry. Default: {AUTHORITY_LIFETIME.days}d.",
+    type=_parse_lifetime,
 )
 @_new_passphrase_option
 @_out_option
@@ -281,21 +295,21 @@ def issue_ca(
     new_passphrase: bytes | None,
     out: Path,
 ) -> None:
-    """Issue the authority of a domain, with the authority of its parent domain.
+    """Issue a domain's CA certificate, signed by the parent CA.
 
-    You can use the new directory as --ca-dir. With --csr, it does not contain the private key, which stays with
-    its owner.
+    You can pass the output directory as --ca-dir to other commands. With --csr, the directory does not contain the
+    private key, which stays with the requester.
 
     \b
     souverixctl pki issue-ca global --ca-dir root --out ca-global
     souverixctl pki issue-ca region-a --ca-dir ca-global --out ca-region-a
     souverixctl pki issue-ca edge-zone-a1 --ca-dir ca-region-a --out ca-edge-zone-a1 --no-delegate
     """
-    require_new(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
+    require_files_absent(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
     if key_uri and public_key:
-        raise BadInput("--key-uri and --csr both name the key", "give only one of the two")
-    issuer = open_authority(above, passphrase)
-    key = _new_key(key_uri, new_passphrase)
+        raise BadInput("--key-uri and --csr are mutually exclusive", "DROPHINT")
+    issuer = load_ca(above, passphrase)
+    key = _create_key(key_uri, new_passphrase)
     certificate = issuer.issue_authority(
         public_key or key.public_key(),
         domain,
@@ -304,31 +318,32 @@ def issue_ca(
         permit_dns=permit_dns,
         may_delegate=not no_delegate,
     )
-    make_directory(out)
+    create_private_directory(out)
     key_pem = None if public_key else key_to_pem(key, new_passphrase)
     write_authority(out, (certificate, *issuer.certificates), key_pem)
     _print_certificate(session.output, out, certificate)
 
 
 @group.command("issue")
-@click.argument("kind", type=click.Choice(_LEAVES))
+@click.argument("kind", type=click.Choice(_LEAF_KINDS))
 @click.argument("name")
-@_authority_option
+@_ca_dir_option
 @_passphrase_option
 @_csr_option
 @option(
     "--dns NAME",
-    "DNS name of a controller or relay. Repeatable. A controller always also has the name of its domain.",
+    "DNS name of a controller or relay. Repeatable. A controller certificate always includes its "
+    "domain's DNS name.",
     multiple=True,
 )
 @option("--ip ADDRESS", "IP address of a controller or relay. Repeatable.", multiple=True)
 @option(
     "--lifetime DURATION",
-    "How long the certificate is valid; never longer than its issuer. Default: 7d for controllers and users, 24h"
-    " for nodes and relays.",
-    type=_parse_life,
+    "Certificate lifetime, capped at the issuer's expiry. Default: 7d for controllers and users, 24h "
+    "for nodes and relays.",
+    type=_parse_lifetime,
 )
-@option("--replace", "Replace the existing certificate in --out, to renew it.")
+@option("--replace", "Renew by overwriting the existing certificate in --out.")
 @_out_option
 def issue(
     session: Session,
@@ -343,12 +358,14 @@ def issue(
     replace: bool,
     out: Path,
 ) -> None:
-    """Issue a certificate for a controller, node, relay or user. It belongs to the issuing authority's domain.
+    """Issue a certificate for a controller, node, relay or user in the CA's domain.
 
-    The new directory contains identity.pem (private key and chain) and roots.pem. Controllers, agents and this
-    program can use it directly. With --csr, it contains chain.pem instead of identity.pem, because the key stays with
-    its owner. To renew a certificate, issue it again with --replace; programs load the new one automatically. Roots
-    that are already trusted in the directory stay trusted, beside those of the authority.
+    The output directory contains identity.pem (private key and chain) and roots.pem, ready for use by controllers,
+    agents and souverixctl. With --csr, it contains chain.pem instead of identity.pem, because the key stays with the
+    requester.
+
+    To renew a certificate, issue it again with --replace. Running processes reload it automatically. The CA's roots are
+    added to any roots that the directory already trusts.
 
     \b
     souverixctl pki issue controller region-a-control --ca-dir ca-region-a --ip 192.0.2.7 --out tls
@@ -357,8 +374,8 @@ def issue(
     """
     file_name = CHAIN_FILE if public_key else IDENTITY_FILE
     if not replace:
-        require_new(out, file_name, ROOTS_FILE)
-    issuer = open_authority(above, passphrase)
+        require_files_absent(out, file_name, ROOTS_FILE)
+    issuer = load_ca(above, passphrase)
     key = new_tls_key()
     certificate = issuer.issue(
         public_key or key.public_key(),
@@ -369,7 +386,7 @@ def issue(
         servers=ServerNames(dns, ip) if dns or ip else None,
     )
     chain = (certificate, *issuer.intermediates)
-    make_directory(out)
+    create_private_directory(out)
     if public_key:
         write_file(out / CHAIN_FILE, to_pem(chain), private=False)
     else:
@@ -382,80 +399,82 @@ def issue(
 @click.argument("path", type=FILE)
 @option(
     "--roots FILE",
-    "Trusted roots for the verification. Default: roots.pem beside the certificates, if it exists.",
+    "Trusted root certificates. Default: roots.pem in the same directory as the certificates, if it exists.",
     type=FILE,
 )
 def inspect(session: Session, path: Path, roots: Path | None) -> None:
-    """Show certificates, and whether they are valid now. They are in a file or in a directory.
+    """Show and verify the certificates in a file or directory.
 
-    If roots are known, the chain is verified for the present time. Exit code 8: it is not valid. Compare the
-    fingerprint of the root with the one that was written down when it was created.
+    If trusted roots are available, the command verifies the chain and exits with code 8 if it is not currently valid.
+    Compare the root's fingerprint with the one that you recorded when you created the root CA.
 
     \b
     souverixctl pki inspect tls
     souverixctl pki inspect chain.pem --roots roots.pem
     """
-    certificates = certificates_at(str(path))
+    certificates = load_certificates(str(path))
     default_roots = (path if path.is_dir() else path.parent) / ROOTS_FILE
-    trusted = read_roots(roots or default_roots) if roots or default_roots.is_file() else ()
+    trusted_roots = read_roots(roots or default_roots) if roots or default_roots.is_file() else ()
     documents = [describe(certificate) for certificate in certificates]
-    _show_all(session.output, documents)
-    if not trusted:
-        session.output.warn("nothing was verified, because no roots are known (give --roots FILE)")
+    _show_certificates(session.output, documents)
+    if not trusted_roots:
+        session.output.warn(
+            "the chain was not verified because no trusted roots were found; specify them with --roots FILE"
+        )
         return
-    for root in trusted:
-        session.output.note(f"root {identity_of(root)}  {_grouped(fingerprint(root))}")
+    for root in trusted_roots:
+        session.output.note(f"root {identity_of(root)}  {_format_fingerprint(fingerprint(root))}")
     try:
         if identity_of(certificates[0]).kind is Kind.AUTHORITY:
-            verify_authorities(certificates, trusted, _now())
+            verify_authorities(certificates, trusted_roots, _now())
         else:
-            verify_chain(certificates, trusted, _now())
+            verify_chain(certificates, trusted_roots, _now())
         for certificate in certificates:
             check_time(certificate, _now())
     except TrustError as error:
         raise NotIntact(
-            str(error), "other programs refuse this certificate too; issue a new one"
+            str(error), "controllers and agents will also reject this certificate; issue a new one"
         ) from error
-    session.output.note("valid now: the chain leads to a trusted root")
+    session.output.note("the certificate is valid and chains to a trusted root")
 
 
 def _print_certificate(output: Output, directory: Path, certificate: x509.Certificate) -> None:
     """Prints a new certificate and its directory."""
-    document = {"directory": str(directory), **_plain(describe(certificate))}
+    document = {"directory": str(directory), **_format_timestamps(describe(certificate))}
     if not output.is_table:
         output.document(document)
         return
     for label, value in document.items():
-        output.line(f"{label.replace('_', ' ')}:", _text(label, value))
+        output.line(f"{label.replace('_', ' ')}:", _format_field(label, value))
 
 
-def _show_all(output: Output, documents: Sequence[dict[str, object]]) -> None:
+def _show_certificates(output: Output, documents: Sequence[dict[str, object]]) -> None:
     """Prints all details of several certificates."""
     if not output.is_table:
-        output.document({"certificates": [_plain(document) for document in documents]})
+        output.document({"certificates": [_format_timestamps(document) for document in documents]})
         return
     for number, document in enumerate(documents):
         if number:
             output.line()
-        for label, value in _plain(document).items():
-            output.line(styled(f"{label.replace('_', ' ')}:", "bold"), _text(label, value))
+        for label, value in _format_timestamps(document).items():
+            output.line(styled(f"{label.replace('_', ' ')}:", "bold"), _format_field(label, value))
 
 
-def _plain(document: dict[str, object]) -> dict[str, Any]:
+def _format_timestamps(document: dict[str, object]) -> dict[str, Any]:
     return {
         label: f"{value:%Y-%m-%dT%H:%M:%SZ}" if isinstance(value, datetime) else value
         for label, value in document.items()
     }
 
 
-def _text(label: str, value: Any) -> str:
+def _format_field(label: str, value: Any) -> str:
     if label == "fingerprint":
-        return _grouped(str(value))
+        return _format_fingerprint(str(value))
     return ", ".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
-def _grouped(digits: str) -> str:
-    """Formats a fingerprint in groups, so that people can read it aloud and compare it."""
+def _format_fingerprint(digits: str) -> str:
+    """Splits a fingerprint into groups of four digits, which are easier to read aloud and compare."""
     return " ".join(digits[start : start + 4] for start in range(0, len(digits), 4))
 
 

@@ -1,6 +1,6 @@
-"""The root of signatures: rotates the root key, and shows, publishes and verifies the chain of root keys.
+"""`souverixctl pki root`, which rotates the root signing key and shows, publishes and verifies the root key chain.
 
-Private keys are read on this machine and are never sent. The root's controller decides whether it accepts a new root.
+Private keys never leave the local machine. The root controller validates a new root key when it is published.
 """
 
 from __future__ import annotations
@@ -49,90 +49,102 @@ T = TypeVar("T")
 
 group = Verbs(
     "root",
-    help="Rotate the root of signatures, and distribute the chain of roots.\n\n"
-    "Every configuration contains the public key of a root. The first root signed the federation's bootstrap"
-    " record (genesis). Each later root is signed by the one before it. A controller that is configured with any"
-    " root of the chain trusts the same federation.\n\n"
+    help='"Rotate the root signing key and distribute the root key chain.\n\n'
+    '"\n\n'
     "\b\n"
     "On a machine without a network, with both keys:\n"
     "  souverix-controller keygen --out root-2.pem\n"
-    "  souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out"
-    " root-chain.bin\n"
+    "  souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin\n"
     "At the root's controller, as fleet-admin:\n"
     "  souverixctl pki root publish root-chain.bin\n"
-    "Then, on each controller: trust.root_public_key = the new key, trust.root_chain = the file; restart.",
+    "Then, on each controller: trust.root_public_key = the new key, trust.root_chain = the file; restart."
+    "Every controller is configured with a root public key. The first root key signed the federation's bootstrap"
+    " record (genesis), and each later root key is signed by its predecessor. Any key in this chain identifies the"
+    " same federation.\n\n"
+    "\b\n"
+    "On an offline machine that has both keys:\n"
+    "  souverix-controller keygen --out root-2.pem\n"
+    "  souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out"
+    " root-chain.bin\n"
+    "On the root controller, as a fleet-admin:\n"
+    "  souverixctl pki root publish root-chain.bin\n"
+    "Then update trust.root_public_key and trust.root_chain on each controller, and restart it.",
 )
 
-_chain = click.argument("file", metavar="FILE", type=options.FILE)
-_file = partial(option, type=options.FILE)
+_chain_argument = click.argument("file", metavar="FILE", type=options.FILE)
+_file_option = partial(option, type=options.FILE)
 
 
-@group.command("rotate", short_help="Sign that a new root key follows the old one. Works offline.")
-@_file(
+@group.command("rotate", short_help="Add a new root key to the root key chain. Works offline.")
+@_file_option(
     "--genesis FILE",
     "The federation's bootstrap record, written by `souverix-controller genesis`.",
     required=True,
 )
-@option("--old-key FILE", "Private key of the present root, or its pkcs11: URI.", required=True)
-@option("--new-key FILE", "Private key of the new root, or its pkcs11: URI.", required=True)
-@_file("--chain FILE", "The present chain of roots. Default: none, for the first rotation.")
-@_file("--out FILE", "File for the new chain. An existing file is not overwritten.", required=True)
+@option("--old-key FILE", "The current root private key, as a file or pkcs11: URI.", required=True)
+@option("--new-key FILE", "The new root private key, as a file or pkcs11: URI.", required=True)
+@_file_option("--chain FILE", "The current root key chain. Omit for the first rotation.")
+@_file_option(
+    "--out FILE",
+    "Output file for the new chain. An existing file is not overwritten.",
+    required=True,
+)
 def rotate(
     session: Session, genesis: Path, old_key: str, new_key: str, chain: Path | None, out: Path
 ) -> None:
-    """Add a new root to the chain of roots, signed by the old and the new key, and print the new root's public key.
+    """Add a new root key to the chain, signed by both the old and new keys, and print the new public key.
 
-    Do this on a machine without a network. The file that it writes is public. It has no effect until you publish it.
+    Run this on an offline machine. The output file is not secret, and has no effect until you publish it.
 
     \b
     souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
     """
-    bootstrap_record = _read(genesis, MAX_GENESIS_BYTES, read_genesis)
-    before: Sequence[signing_key_pb2.RootSuccession] = ()
+    bootstrap_record = _parse_file(genesis, MAX_GENESIS_BYTES, read_genesis)
+    successions: Sequence[signing_key_pb2.RootSuccession] = ()
     if chain is not None:
-        before = _read(chain, MAX_CHAIN_BYTES, read_chain).successions
+        successions = _parse_file(chain, MAX_CHAIN_BYTES, read_chain).successions
     try:
-        extended = extend_chain(
-            before, bootstrap_record, _private_key(old_key), _private_key(new_key)
+        new_chain = extend_chain(
+            successions, bootstrap_record, _load_root_key(old_key), _load_root_key(new_key)
         )
     except RootFileRefused as error:
         raise BadInput(
             str(error),
-            "give the key of the last root, and the chain and the bootstrap record of the same"
-            " federation",
+            "check that --old-key is the latest root key, and that --chain and --genesis belong to "
+            "the same federation",
         ) from error
-    _write_chain(out, extended)
-    current = root_keys(extended.successions)[-1]
-    done = f"root {len(extended.successions)} added; the chain is in {out}"
+    _write_chain(out, new_chain)
+    new_public_key = root_keys(new_chain.successions)[-1]
+    done = f"root key {len(new_chain.successions)} added; chain written to {out}"
     if session.output.is_table:
-        session.output.line(current)
+        session.output.line(new_public_key)
         session.output.note(
-            f"{done}. Publish it, then put the new key and the chain into every configuration"
+            f"{done}. Publish the chain, then configure every controller with the new key and chain"
         )
     else:
-        session.output.document({"rootPublicKey": current, "chain": str(out)})
+        session.output.document({"rootPublicKey": new_public_key, "chain": str(out)})
 
 
-@group.command("publish", short_help="Publish a chain of roots to the federation.")
-@_chain
+@group.command("publish", short_help="Publish a root key chain to the federation.")
+@_chain_argument
 @options.write_options
 def publish(session: Session, file: Path, **given: Any) -> None:
-    """Publish the new roots of a chain. They are then sent to every controller.
+    """Publish the new keys in a root key chain to every controller.
 
-    Ask the root's controller itself. Publishing cannot be undone.
+    Run this command directly against the root controller. Publishing cannot be undone.
 
     \b
     souverixctl pki root publish root-chain.bin --dry-run
     """
-    chain = _read(file, MAX_CHAIN_BYTES, read_chain)
+    chain = _parse_file(file, MAX_CHAIN_BYTES, read_chain)
     reply = send(session, signing_key_pb2.PublishRootChainRequest(chain=chain), given)
     present_write(session, reply, f"{counted(reply.published_count, 'new root')} published")
 
 
-@group.command("chain", short_help="Show the chain of roots that the controller knows.")
-@_file("--out FILE", "Write the chain to FILE, for trust.root_chain in configurations.")
+@group.command("chain", short_help="Show the controller's root key chain.")
+@_file_option("--out FILE", "Write the chain to FILE, for use in the trust.root_chain setting.")
 def chain(session: Session, out: Path | None) -> None:
-    """Show the root that the controller is configured with, and the chain of roots to which it belongs.
+    """Show the controller's configured root key and the chain that it belongs to.
 
     \b
     souverixctl pki root chain --out root-chain.bin
@@ -142,29 +154,29 @@ def chain(session: Session, out: Path | None) -> None:
     if out is not None:
         if not successions:
             raise BadInput(
-                "the controller knows of no rotation of the root",
-                "configurations need no chain yet",
+                "no root key chain to export: the controller has no record of a root key rotation",
+                "leave trust.root_chain unset until the root key has been rotated",
             )
         _write_chain(out, reply.chain)
     trusted_root = reply.configured_public_key.hex()
 
     def show() -> None:
-        _show(session, root_keys(successions) or [trusted_root], trusted_root)
+        _show_root_keys(session, root_keys(successions) or [trusted_root], trusted_root)
         if out is not None:
-            session.output.note(f"the chain is in {out}")
+            session.output.note(f"chain written to {out}")
 
     present(session, reply, show)
 
 
-@group.command("verify", short_help="Verify a file with a chain of roots. Works offline.")
-@_chain
+@group.command("verify", short_help="Verify a root key chain file. Works offline.")
+@_chain_argument
 @option(
     "--root-key KEY",
-    "Public key of a root, 64 hexadecimal digits. The chain must contain it.",
+    "A root public key (64 hexadecimal digits) that the chain must contain.",
     type=parse_public_key,
 )
 def verify(session: Session, file: Path, root_key: bytes | None) -> None:
-    """Verify the order of a chain of roots and both signatures of each change, and show the roots.
+    """Verify the order of a root key chain and both signatures on each rotation, and list its keys.
 
     \b
     souverixctl pki root verify root-chain.bin --root-key "$(cat root.pub)"
@@ -173,7 +185,7 @@ def verify(session: Session, file: Path, root_key: bytes | None) -> None:
         root_chain = read_chain(read_bounded(file, MAX_CHAIN_BYTES))
     except RootFileRefused as error:
         raise NotIntact(
-            f"{file}: {error}", "get the file again: souverixctl pki root chain --out FILE"
+            f"{file}: {error}", "download the chain again: souverixctl pki root chain --out FILE"
         ) from error
     roots = root_keys(root_chain.successions)
     trusted_root = root_key.hex() if root_key else ""
@@ -182,10 +194,10 @@ def verify(session: Session, file: Path, root_key: bytes | None) -> None:
             f"{file}: the chain does not contain root {trusted_root}",
             "the chain is too old, or belongs to another federation",
         )
-    present(session, root_chain, lambda: _show(session, roots, trusted_root))
+    present(session, root_chain, lambda: _show_root_keys(session, roots, trusted_root))
 
 
-def _show(session: Session, roots: Sequence[str], trusted_root: str) -> None:
+def _show_root_keys(session: Session, roots: Sequence[str], trusted_root: str) -> None:
     rows = []
     for index, root in enumerate(roots):
         notes = {
@@ -193,23 +205,25 @@ def _show(session: Session, roots: Sequence[str], trusted_root: str) -> None:
             "current": root == roots[-1],
             "trusted": root == trusted_root,
         }
-        rows.append([str(index), root, ", ".join(note for note, holds in notes.items() if holds)])
+        rows.append(
+            [str(index), root, ", ".join(note for note, applies in notes.items() if applies)]
+        )
     session.output.table(("ROOT", "PUBLIC KEY", ""), rows, "no roots: the chain is empty")
 
 
-def _read(path: Path, max_bytes: int, read: Callable[[bytes], T]) -> T:
+def _parse_file(path: Path, max_bytes: int, parse: Callable[[bytes], T]) -> T:
     """Reads and parses a file of at most `max_bytes` bytes. Raises `BadInput`."""
     try:
-        return read(read_bounded(path, max_bytes))
+        return parse(read_bounded(path, max_bytes))
     except RootFileRefused as error:
         raise BadInput(f"{path}: {error}") from error
 
 
-def _private_key(path: str) -> Ed25519PrivateKey:
+def _load_root_key(path: str) -> Ed25519PrivateKey:
     pem = stored_key(path)
     if is_uri(pem):
         return as_signing_key(open_key(pem, ask_pin))
-    passphrase = ask_passphrase(f"Passphrase of {path}") if is_encrypted(pem) else None
+    passphrase = ask_passphrase(f"Passphrase for {path}") if is_encrypted(pem) else None
     try:
         return read_signing_key(pem, passphrase)
     except KeyUnreadable as error:

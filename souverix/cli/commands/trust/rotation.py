@@ -1,4 +1,7 @@
-"""Replaces the authority of a domain, or the root of certificates, in phases. Private keys never leave this machine."""
+"""`souverixctl pki rotation`, which rotates a domain CA or the root CA in phases.
+
+Private keys are used locally and are never sent to a controller.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ from google.protobuf.duration_pb2 import Duration
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.trust.authority_files import (
-    certificates_at,
-    open_authority,
-    passphrase_in,
+    load_ca,
+    load_certificates,
+    read_passphrase_file,
 )
 from souverix.cli.global_options import Format
 from souverix.cli.output.times import format_time, seconds_of, time_ago
@@ -39,10 +42,10 @@ from souverix.trust.succession import sign_succession
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import Rotation
 
-#: Seconds between two looks at a rotation.
+#: The interval at which a rotation's status is polled.
 POLL_INTERVAL_S = 0.5
 
-#: What an operator does next, by phase.
+#: The subcommand to suggest next, keyed by rotation phase.
 _NEXT_STEPS = {
     rotation_pb2.ROTATION_PHASE_PREPARING: "switch",
     rotation_pb2.ROTATION_PHASE_SWITCHING: "finish",
@@ -51,9 +54,10 @@ _NEXT_STEPS = {
 
 group = Verbs(
     "rotation",
-    help="Replace the authority of a domain, or the root of certificates.\n\n"
-    "`start` makes the new one known, `switch` puts it to use, and `finish` withdraws the old one. Each step waits"
-    " until everybody has followed the one before. The certificates of your contexts follow with these commands.\n\n"
+    help="Rotate a domain CA or the root CA.\n\n"
+    "`start` distributes the new CA, `switch` activates it, and `finish` withdraws the old CA. Each "
+    "phase waits until all controllers and nodes have completed the previous phase. These commands "
+    "also update the certificates in your own contexts.\n\n"
     "\b\n"
     "souverixctl pki rotation start edge-zone-a1\n"
     "souverixctl pki rotation switch edge-zone-a1\n"
@@ -61,58 +65,62 @@ group = Verbs(
     "souverixctl get rotation edge-zone-a1",
 )
 
-_domain = click.argument("domain", metavar="DOMAIN")
-_wait = options.wait_timeout_option("2m")
+_domain_argument = click.argument("domain", metavar="DOMAIN")
+_wait_option = options.wait_timeout_option("2m")
 _signer_options = combined(
     option(
         "--ca-dir DIR",
-        "Directory of the authority above, if no controller has it. For the root's domain: that of the root.",
+        "Directory of the parent CA, if no controller hosts it. For the root domain, this is the "
+        "root CA directory.",
         "above",
         type=options.FILE,
     ),
     option(
         "--passphrase-file FILE",
-        "File whose first line is the passphrase of its key. Default: the program asks for it, if one is needed.",
+        "File whose first line is the passphrase of the key in --ca-dir. Default: prompt if the key "
+        "is encrypted.",
         "passphrase",
-        type=passphrase_in,
+        type=read_passphrase_file,
     ),
 )
-_force = option("--force", "Go on, whoever is locked out.")
+_force_option = option("--force", "Proceed even if this locks out controllers, nodes or users.")
 _step_options = combined(
-    _domain,
+    _domain_argument,
     option(
         "--skip-offline",
-        "Do not wait for nodes and relays that are offline. They catch up when they are back.",
+        "Do not wait for offline nodes and relays. They catch up when they reconnect.",
     ),
-    _force,
-    _wait,
+    _force_option,
+    _wait_option,
     options.write_options,
 )
 
 
-@group.command("start", short_help="Make a new authority or root known. Nobody uses it yet.")
-@_domain
+@group.command("start", short_help="Distribute a new CA without activating it.")
+@_domain_argument
 @_signer_options
 @option(
     "--new-root DIR",
-    "Replace the root by the one in this directory, as `pki init` makes it. Default: replace the domain's authority.",
+    "Rotate to the root CA in this directory, as created by `pki init`. By default, the domain's CA "
+    "is rotated.",
     "next_root",
     type=options.FILE,
 )
 @option(
     "--new-root-passphrase-file FILE",
-    "File whose first line is the passphrase of the new root. Default: the program asks for it.",
+    "File whose first line is the new root CA's passphrase. Default: prompt for it.",
     "next_passphrase",
-    type=passphrase_in,
+    type=read_passphrase_file,
 )
 @option(
     "--compromised-since TIME",
-    "The old key was stolen, at the earliest at this time, or this DURATION ago. Its certificates are refused at once.",
+    "Earliest time at which the old key may have been compromised, as a timestamp or a relative "
+    "duration such as 6h. The old CA's certificates are rejected immediately.",
     "compromise_time",
     type=time_ago,
 )
-@_force
-@_wait
+@_force_option
+@_wait_option
 @options.write_options
 def start(
     session: Session,
@@ -123,9 +131,9 @@ def start(
     wait_timeout: Duration,
     **given: Any,
 ) -> None:
-    """Begin a rotation. The domain's controller makes a new key, and the controller above signs it.
+    """Start a CA rotation. The domain's controller generates a new key, and the parent controller signs it.
 
-    The root's domain has no controller above: give the directory of the root, which signs on this machine.
+    The root domain has no parent controller, so pass the root CA with --ca-dir to sign the new key locally.
 
     \b
     souverixctl pki rotation start edge-zone-a1
@@ -133,40 +141,43 @@ def start(
     souverixctl pki rotation start global --ca-dir offline --new-root offline-next
     """
     domain, request = given["domain"], rotation_pb2.StartRotationRequest()
-    signer = None if above is None else open_authority(above, passphrase)
+    signer = None if above is None else load_ca(above, passphrase)
     if next_root is not None:
         if signer is None:
-            raise BadInput("the present root must sign its successor", "add --ca-dir DIR")
-        successor = open_authority(next_root, next_passphrase)
-        present_authority = parse_der(_status(session, domain).certificates[0])
+            raise BadInput(
+                "--new-root requires the current root CA, which must sign its successor",
+                "add --ca-dir DIR",
+            )
+        successor = load_ca(next_root, next_passphrase)
+        current_ca = parse_der(_fetch_rotation(session, domain).certificates[0])
         request.new_root.succession.CopyFrom(sign_succession(signer, successor.certificate))
         request.new_root.ca_certificate = to_der(
-            successor.issue_successor(present_authority.public_key(), present_authority, _now())
+            successor.issue_successor(current_ca.public_key(), current_ca, _now())
         )
     reply = send(session, request, given)
     if signer is not None and reply.receipt.domain and not reply.rotation.state.signed:
-        requested = _requested(session, domain, wait_timeout, reply.rotation.state.id)
-        certificate = _signed(signer, requested)
-        signing = rotation_pb2.SignRotationRequest(domain=domain, certificate=certificate)
-        reply.rotation.CopyFrom(session.connection.call(signing).rotation)
+        pending_rotation = _wait_for_csr(session, domain, wait_timeout, reply.rotation.state.id)
+        certificate = _sign_csr(signer, pending_rotation)
+        sign_request = rotation_pb2.SignRotationRequest(domain=domain, certificate=certificate)
+        reply.rotation.CopyFrom(session.connection.call(sign_request).rotation)
     _present_step(session, reply)
 
 
-@group.command("sign", short_help="Sign a new authority, where no controller can.")
-@_domain
+@group.command("sign", short_help="Sign a new CA whose parent CA is offline.")
+@_domain_argument
 @_signer_options
 @option(
     "--request-out FILE",
-    "Only write the controller's certificate request, for `pki issue-ca --csr` on another machine.",
+    "Save the controller's CSR instead of signing it, for use with `pki issue-ca --csr` on another machine.",
     type=options.FILE,
 )
 @option(
     "--certificate FILE",
-    "Certificate of the new authority, or its directory, as `pki issue-ca` makes it.",
+    "The new CA's certificate file or directory, as created by `pki issue-ca`.",
     "certificates",
-    type=certificates_at,
+    type=load_certificates,
 )
-@_wait
+@_wait_option
 @options.write_options
 def sign(
     session: Session,
@@ -177,7 +188,7 @@ def sign(
     wait_timeout: Duration,
     **given: Any,
 ) -> None:
-    """Give the new authority of a rotation its certificate. This is needed if no controller has the authority above.
+    """Provide the certificate for a rotation's new CA. This is required if no controller hosts the parent CA.
 
     \b
     souverixctl pki rotation sign global --ca-dir offline
@@ -186,50 +197,52 @@ def sign(
     """
     domain = given["domain"]
     if [above, request_out, certificates].count(None) != 2:
-        raise BadInput("give one of --ca-dir, --request-out and --certificate")
+        raise BadInput("exactly one of --ca-dir, --request-out and --certificate is required")
     if request_out is not None:
-        request = _requested(session, domain, wait_timeout).request
+        request = _wait_for_csr(session, domain, wait_timeout).request
         write_file(request_out, request, private=False, replace=False)
-        session.output.note(f"the request is in {request_out}")
+        session.output.note(f"CSR written to {request_out}")
         return
-    signing = rotation_pb2.SignRotationRequest()
+    sign_request = rotation_pb2.SignRotationRequest()
     if above is not None:
-        signer = open_authority(above, passphrase)
-        signing.certificate = _signed(signer, _requested(session, domain, wait_timeout))
+        signer = load_ca(above, passphrase)
+        sign_request.certificate = _sign_csr(signer, _wait_for_csr(session, domain, wait_timeout))
     elif certificates is not None:
-        signing.certificate = to_der(certificates[0])
-    _present_step(session, send(session, signing, given))
+        sign_request.certificate = to_der(certificates[0])
+    _present_step(session, send(session, sign_request, given))
 
 
-@group.command("switch", short_help="Put the new authority or root to use.")
+@group.command("switch", short_help="Activate the new CA.")
 @_step_options
 def switch(session: Session, wait_timeout: Duration, **given: Any) -> None:
-    """Wait until everybody knows the new authority or root, and put it to use. The old one is still accepted.
+    """Wait until all controllers and nodes trust the new CA, then activate it. The old CA remains trusted.
 
     \b
     souverixctl pki rotation switch edge-zone-a1 --wait-timeout 10m
     """
-    _advance(session, rotation_pb2.ROTATION_STEP_SWITCH, wait_timeout, given)
+    _advance_rotation(session, rotation_pb2.ROTATION_STEP_SWITCH, wait_timeout, given)
 
 
-@group.command("finish", short_help="Withdraw the authority or root that is not in use.")
+@group.command("finish", short_help="Withdraw the inactive CA.")
 @_step_options
 def finish(session: Session, wait_timeout: Duration, **given: Any) -> None:
-    """Wait until nobody depends on the old authority or root, and withdraw it. This cannot be undone.
+    """Wait until the old CA is no longer in use, then withdraw it. This cannot be undone.
 
-    After `rollback`, it withdraws the new one.
+    After `rollback`, this command withdraws the new CA instead.
 
     \b
     souverixctl pki rotation finish edge-zone-a1 --skip-offline
     """
-    _advance(session, rotation_pb2.ROTATION_STEP_FINISH, wait_timeout, given)
+    _advance_rotation(session, rotation_pb2.ROTATION_STEP_FINISH, wait_timeout, given)
 
 
-@group.command("rollback", short_help="Go back to the old authority or root.")
-@_domain
+@group.command("rollback", short_help="Roll back to the old CA.")
+@_domain_argument
 @options.write_options
 def rollback(session: Session, **given: Any) -> None:
-    """Go back to the old authority or root. After `switch`, everybody must change back: end with `finish`.
+    """Roll back to the old CA.
+
+    If you have already run `switch`, all controllers and nodes must switch back. Run `finish` to complete the rollback.
 
     \b
     souverixctl pki rotation rollback edge-zone-a1
@@ -242,28 +255,32 @@ def rollback(session: Session, **given: Any) -> None:
 @click.argument("domain", metavar="[DOMAIN]", default="")
 @listing.options(formats=[Format.CSV])
 def get_rotation(session: Session, domain: str) -> None:
-    """Show the authorities of a domain, its last rotation, and who has not followed that.
+    """Show a domain's CAs, its latest rotation, and the principals that have not caught up with it.
 
     \b
     souverixctl get rotation edge-zone-a1
     """
     reply = session.connection.call(rotation_pb2.GetRotationRequest(domain=domain))
-    present(session, reply, lambda: _show(session, reply.rotation))
+    present(session, reply, lambda: _show_rotation(session, reply.rotation))
 
 
-def _advance(
+def _advance_rotation(
     session: Session, step: rotation_pb2.RotationStep, timeout: Duration, given: dict[str, Any]
 ) -> None:
-    """Makes a step once it locks nobody out. Raises `WaitedTooLong`."""
+    """Advances a rotation as soon as doing so would not lock anyone out. Raises `WaitedTooLong`."""
     request = rotation_pb2.AdvanceRotationRequest(step=step)
     fill(request, given)
-    refusal, contexts, note = None, _contexts(session.context), cache(session.output.note)
-    for _ in _looks(timeout):
-        if [each for each in contexts if follow_rotations(each, note)]:
+    last_rejection, contexts, note = (
+        None,
+        _find_federation_contexts(session.context),
+        cache(session.output.note),
+    )
+    for _ in _poll_until_timeout(timeout):
+        if [context for context in contexts if follow_rotations(context, note)]:
             session.reconnect()
-        if refusal is not None:
-            # A refusal is audited, and a read is not.
-            stragglers = _status(session, request.domain).stragglers
+        if last_rejection is not None:
+            # Poll the status instead of retrying the write, because every rejected write is audited.
+            stragglers = _fetch_rotation(session, request.domain).stragglers
             if stragglers.blocking_count or (stragglers.offline_count and not request.skip_offline):
                 continue
         try:
@@ -271,52 +288,56 @@ def _advance(
         except Refused as error:
             if error.reason != "ROTATION_NOT_READY":
                 raise
-            if refusal is None:
+            if last_rejection is None:
                 session.output.note(f"waiting: {error.message}")
-            refusal = error
+            last_rejection = error
         else:
             _present_step(session, reply)
             return
     if session.output.is_table:
-        _show_stragglers(session, _status(session, request.domain))
+        _show_stragglers(session, _fetch_rotation(session, request.domain))
     raise WaitedTooLong(
-        f"not everybody has followed the rotation of {request.domain}; nothing was changed",
-        "repeat later; --skip-offline goes on without those that are OFFLINE, and --force without all",
+        f"timed out waiting for all principals to catch up with the CA rotation in {request.domain}; "
+        "nothing was changed",
+        "retry later, use --skip-offline to ignore OFFLINE nodes and relays, or use --force to "
+        "ignore all stragglers",
     )
 
 
-def _contexts(own: Context) -> list[Context]:
-    """Returns a context for each certificate on this machine whose server is of the same federation."""
-    file, found = ContextsFile.read(), {own.tls: own}
+def _find_federation_contexts(current: Context) -> list[Context]:
+    """Returns one context for each local certificate that belongs to the same federation as `current`."""
+    file, contexts_by_tls_dir = ContextsFile.read(), {current.tls: current}
     with suppress(TrustError):
-        trust_domain = TrustFiles.in_directory(Path(own.tls)).read().identity.trust_domain
+        trust_domain = TrustFiles.in_directory(Path(current.tls)).read().identity.trust_domain
         for fields in map(file.fields_of, file.contexts):
             if fields.get("tls") and fields.get("server_name", "").endswith(f".{trust_domain}"):
-                found.setdefault(
-                    fields["tls"], Context(**{"retry_for_s": own.retry_for_s, **fields})
+                contexts_by_tls_dir.setdefault(
+                    fields["tls"], Context(**{"retry_for_s": current.retry_for_s, **fields})
                 )
-    return list(found.values())
+    return list(contexts_by_tls_dir.values())
 
 
-def _requested(session: Session, domain: str, timeout: Duration, rotation_id: str = "") -> Rotation:
-    """Returns the status once the controller has made its key. Raises `BadInput`, `WaitedTooLong`."""
-    for _ in _looks(timeout):
-        status = _status(session, domain)
+def _wait_for_csr(
+    session: Session, domain: str, timeout: Duration, rotation_id: str = ""
+) -> Rotation:
+    """Waits for the controller to generate a CSR, and returns the rotation. Raises `BadInput` or `WaitedTooLong`."""
+    for _ in _poll_until_timeout(timeout):
+        status = _fetch_rotation(session, domain)
         if rotation_id not in ("", status.state.id):
-            continue  # The start was forwarded, and its event has not arrived here yet.
+            continue  # The start request was forwarded, and its event has not replicated back yet.
         if status.request:
             return status
         if status.state.signed:
-            raise BadInput(f"no new authority of {domain} waits to be signed")
+            raise BadInput(f"domain {domain} has no new CA waiting to be signed")
     raise WaitedTooLong(
-        f"the controller of {domain} has not made a key for a new authority",
-        f"see `souverixctl get rotation {domain}`, and go on with `souverixctl pki rotation sign {domain}`; a"
-        " controller without an authority needs --certificate",
+        f"timed out waiting for the controller of {domain} to generate a new CA key",
+        f"check `souverixctl get rotation {domain}`, then continue with `souverixctl pki rotation "
+        f"sign {domain}`; if the controller does not host a CA, add --certificate",
     )
 
 
-def _looks(timeout: Duration) -> Iterator[None]:
-    """Yields at once, and then regularly until the time is over."""
+def _poll_until_timeout(timeout: Duration) -> Iterator[None]:
+    """Yields immediately, and then once per polling interval until the timeout expires."""
     deadline_s = time.monotonic() + seconds_of(timeout)
     yield
     while time.monotonic() < deadline_s:
@@ -324,13 +345,13 @@ def _looks(timeout: Duration) -> Iterator[None]:
         yield
 
 
-def _status(session: Session, domain: str) -> Rotation:
+def _fetch_rotation(session: Session, domain: str) -> Rotation:
     return session.connection.call(rotation_pb2.GetRotationRequest(domain=domain)).rotation
 
 
-def _signed(signer: Authority, status: Rotation) -> bytes:
-    like = parse_der(status.certificates[0])
-    return to_der(signer.issue_successor(requested_key(status.request), like, _now()))
+def _sign_csr(signer: Authority, status: Rotation) -> bytes:
+    current_ca = parse_der(status.certificates[0])
+    return to_der(signer.issue_successor(requested_key(status.request), current_ca, _now()))
 
 
 def _now() -> datetime:
@@ -339,27 +360,27 @@ def _now() -> datetime:
 
 def _present_step(session: Session, reply: Any) -> None:
     rotation = reply.rotation
-    present_write(session, reply, _summary(rotation))
+    present_write(session, reply, _format_summary(rotation))
     if reply.receipt.domain and (step := _NEXT_STEPS.get(rotation.state.phase)):
         session.output.note(f"next: souverixctl pki rotation {step} {rotation.domain}")
 
 
-def _summary(rotation: Rotation) -> str:
+def _format_summary(rotation: Rotation) -> str:
     state = rotation.state
     if not state.id:
-        return f"the authority of {rotation.domain} was never rotated"
-    what = "the root" if state.replaces_root else f"the authority of {rotation.domain}"
-    why = (
-        f", stolen since {format_time(state.compromise_time)}"
+        return f"the CA of {rotation.domain} has never been rotated"
+    subject = "the root CA" if state.replaces_root else f"the CA of {rotation.domain}"
+    compromise_suffix = (
+        f", compromised since {format_time(state.compromise_time)}"
         if state.HasField("compromise_time")
         else ""
     )
-    return f"rotation of {what}{why}: {enum_field_name(state, 'phase')}"
+    return f"rotation of {subject}{compromise_suffix}: {enum_field_name(state, 'phase')}"
 
 
-def _show(session: Session, rotation: Rotation) -> None:
-    session.output.line(_summary(rotation))
-    withdrawn = {each.certificate: each for each in rotation.withdrawn}
+def _show_rotation(session: Session, rotation: Rotation) -> None:
+    session.output.line(_format_summary(rotation))
+    withdrawn = {entry.certificate: entry for entry in rotation.withdrawn}
     rows = []
     for der in dict.fromkeys((*rotation.certificates, *rotation.roots, *withdrawn)):
         certificate = parse_der(der)
@@ -367,19 +388,23 @@ def _show(session: Session, rotation: Rotation) -> None:
         if der in withdrawn:
             state = "stolen" if withdrawn[der].HasField("compromise_time") else "withdrawn"
         kind = "root" if identity_of(certificate).is_root else "authority"
-        until = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
-        rows.append([kind, state, until, fingerprint(certificate)])
+        expiry = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
+        rows.append([kind, state, expiry, fingerprint(certificate)])
     session.output.table(("KIND", "STATE", "EXPIRES", "FINGERPRINT"), rows, "")
     if rotation.state.id:
         _show_stragglers(session, rotation)
 
 
 def _show_stragglers(session: Session, rotation: Rotation) -> None:
-    listed, count = rotation.stragglers.listed, rotation.stragglers.count
+    stragglers, count = rotation.stragglers.listed, rotation.stragglers.count
     columns = columns_of("domain", "principal", "state", "reason")
-    # After the end, only controllers report. The audit log names those who were left behind.
+    # Only controllers report after a rotation has finished. The audit log lists any other stragglers.
     is_running = rotation.state.phase in _NEXT_STEPS
-    empty = "everybody has followed" if is_running else "all controllers know that it has ended"
-    show_table(session, columns, listed, empty)
-    if count > len(listed):
-        session.output.note(f"{counted(count - len(listed), 'other')} not listed")
+    empty_note = (
+        "all principals have completed this phase"
+        if is_running
+        else "all controllers have acknowledged the end of the rotation"
+    )
+    show_table(session, columns, stragglers, empty_note)
+    if count > len(stragglers):
+        session.output.note(f"{counted(count - len(stragglers), 'other')} not listed")

@@ -1,6 +1,6 @@
-"""Signs what nodes verify by themselves: statements about releases, and successions of their pins.
+"""Commands that sign the documents that nodes verify independently: release statements and pin successions.
 
-Private keys are read on this machine and are never sent. Nothing that is signed comes from a controller.
+Private keys never leave the local machine, and none of the signed content comes from a controller.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.commands.supply.artifacts import POLICIES
 from souverix.cli.commands.supply.payloads import compute_file_digest
-from souverix.cli.commands.trust.authority_files import passphrase_in
-from souverix.cli.commands.trust.key_files import private_key
+from souverix.cli.commands.trust.authority_files import read_passphrase_file
+from souverix.cli.commands.trust.key_files import load_private_key
 from souverix.cli.requests import repeat_if_changed
 from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verbs
@@ -41,56 +41,60 @@ from souverix.v1 import artifact_pb2
 
 T = TypeVar("T")
 
-_file = partial(option, type=options.FILE)
+_file_option = partial(option, type=options.FILE)
 _COUNTER = click.IntRange(1, MAX_COUNTER)
 _key_options = combined(
     option(
         "--signing-key FILE",
-        "The private key in PEM, as openssl writes it, or its pkcs11: URI.",
+        "Private key, as an OpenSSL PEM file or a pkcs11: URI.",
         "key_file",
         required=True,
     ),
     option(
         "--passphrase-file FILE",
-        "File with the key's passphrase. Default: it is asked for.",
+        "File containing the key's passphrase. Default: prompt for it.",
         "passphrase",
-        type=passphrase_in,
+        type=read_passphrase_file,
     ),
 )
 
 
 @verbs.create.command(
     "statement",
-    help="Sign that a content is a version of a component. Works offline.\n\n"
-    "Nodes that have pinned the key verify the statement, and do not go back to a lower counter. Add it to the release"
-    " with `create artifact --envelope` or `create envelope`.\n\n"
+    help="Sign a release statement that binds a payload to a component version. Works offline.\n\n"
+    "Nodes that have pinned the signing key verify the statement and reject downgrades to a lower "
+    "counter. Attach the statement to the release with `create artifact --envelope` or `create "
+    "envelope`.\n\n"
     "\b\n"
-    "souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb"
-    " --signing-key release.pem --out gw-2.json",
+    "souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb --signing-key release.pem --out gw-2.json",
 )
-@option("--component NAME", "Name of the component, as in the settings of nodes.", required=True)
-@option("--component-version VERSION", "Version of the release.", "version", required=True)
+@option("--component NAME", "Component name, as used in the node configuration.", required=True)
+@option("--component-version VERSION", "Component version.", "version", required=True)
 @option(
     "--counter N",
-    "A number that rises with each release of the component.",
+    "Anti-rollback counter. Must increase with each release of the component.",
     type=_COUNTER,
     required=True,
 )
-@option("--payload FILE", "The content of the release.")
+@option("--payload FILE", "The release's payload file.")
 @option(
     "--platform ARCH[/MODEL]=FILE",
-    "In its place, the content for one platform. Repeatable.",
+    "Payload file for one platform, instead of --payload. Repeatable.",
     "platforms",
     multiple=True,
 )
-@option("--digest DIGEST", "In its place, the digest of the release, such as that of an image.")
+@option("--digest DIGEST", "Release digest, such as an image digest, instead of --payload.")
 @option(
     "--rollback-from N",
-    "Permit nodes whose highest counter is at most N to go back to this release.",
+    "Allow nodes whose highest counter is at most N to roll back to this release.",
     type=_COUNTER,
 )
 @_key_options
-@_file("--out FILE", "File for the statement. An existing file is not overwritten.", required=True)
+@_file_option(
+    "--out FILE",
+    "Output file for the statement. An existing file is not overwritten.",
+    required=True,
+)
 def create_statement(
     session: Session,
     component: str,
@@ -102,48 +106,61 @@ def create_statement(
     out: Path,
     **content: Any,
 ) -> None:
-    """Raises `BadInput`, `FilesUnusable` and `OSError`."""
+    """Signs a release statement and writes it to `out`. Raises `BadInput`, `FilesUnusable` or `OSError`."""
     if rollback_from is not None and rollback_from <= counter:
         raise BadInput(
-            f"--rollback-from {rollback_from} is not above the counter {counter}",
-            "give the counter of the release that nodes go back from",
+            f"--rollback-from {rollback_from} must be greater than --counter {counter}",
+            "use the counter of the release that nodes will roll back from",
         )
-    digest = _release_digest(**content)
+    digest = _compute_release_digest(**content)
     release = ReleaseStatement(
         component=component, version=version, counter=counter, rollback_from=rollback_from or 0
     )
-    document = sign_release(release, digest, private_key(key_file, passphrase))
+    document = sign_release(release, digest, load_private_key(key_file, passphrase))
     write_file(out, document, private=False, replace=False)
     session.output.note(
-        f"{component} {version} with counter {counter} is {digest}: written to {out}"
+        f"signed {component} {version} (counter {counter}, digest {digest}); statement written to {out}"
     )
 
 
-def _release_digest(payload: str | None, platforms: Sequence[str], digest: str | None) -> str:
-    """Raises `BadInput` and `OSError`."""
+def _compute_release_digest(
+    payload: str | None, platforms: Sequence[str], digest: str | None
+) -> str:
+    """Computes the release digest from --payload, --platform or --digest. Raises `BadInput` or `OSError`."""
     if sum(map(bool, (payload, platforms, digest))) != 1:
-        raise BadInput(
-            "the content is missing, or given twice", "give --payload, --platform or --digest"
-        )
+        raise BadInput("exactly one of --payload, --platform and --digest is required", "DROPHINT")
     if payload:
         return compute_file_digest(payload)
     if digest:
         if not is_digest(digest):
-            raise BadInput(f"{digest!r} is no digest", "write sha256: and 64 hexadecimal digits")
+            raise BadInput(
+                f"invalid digest {digest!r}", "use sha256: followed by 64 hexadecimal digits"
+            )
         return digest
-    files = [each.partition("=")[::2] for each in platforms]
+    files = [value.partition("=")[::2] for value in platforms]
     if not all(platform and file for platform, file in files):
-        raise BadInput("--platform is not ARCH[/MODEL]=FILE", "write it like arm64=gw-arm64.tar")
-    listed = platform_list((platform, compute_file_digest(file)) for platform, file in files)
-    return sha256_digest(listed.encode())
+        raise BadInput(
+            "invalid --platform: expected ARCH[/MODEL]=FILE",
+            "use a value such as arm64=gw-arm64.tar",
+        )
+    platform_index = platform_list(
+        (platform, compute_file_digest(file)) for platform, file in files
+    )
+    return sha256_digest(platform_index.encode())
 
 
 group = Verbs(
     "pins",
-    help="Change the signers that nodes have pinned.\n\n"
-    "A node takes the next generation of its pins if enough signers of the present one have signed it.\n\n"
+    help='"Update the release signers that nodes have pinned.\n\n'
+    '"\n\n'
     "\b\n"
     "Each signer, on a machine without a network:\n"
+    "  souverixctl pki pins sign pins-2.toml --previous pins-1.toml --signing-key alice.pem --out pins-2.json\n"
+    "Then, as an administrator:\n"
+    "  souverixctl pki pins publish pins-2.json --domain global"
+    "A node accepts a new generation of pins once enough signers from the current generation have signed it.\n\n"
+    "\b\n"
+    "Each signer, on an offline machine:\n"
     "  souverixctl pki pins sign pins-2.toml --previous pins-1.toml --signing-key alice.pem --out pins-2.json\n"
     "Then, as an administrator:\n"
     "  souverixctl pki pins publish pins-2.json --domain global",
@@ -152,75 +169,88 @@ group = Verbs(
 
 @group.command("sign", short_help="Sign the next generation of pins. Works offline.")
 @click.argument("file", metavar="FILE", type=options.FILE)
-@_file("--previous FILE", "The generation before.", required=True)
+@_file_option("--previous FILE", "Pins file of the previous generation.", required=True)
 @_key_options
-@_file("--out FILE", "The succession. If it exists, the signature is added to it.", required=True)
+@_file_option(
+    "--out FILE",
+    "Output file for the signed succession. If the file exists, your signature is added to it.",
+    required=True,
+)
 def sign_pins(
     session: Session, file: Path, previous: Path, key_file: str, passphrase: bytes | None, out: Path
 ) -> None:
-    """Sign the pins in FILE as the successor of others, and say how many signatures are still missing.
+    """Sign the pins in FILE as the successor to --previous, and report how many more signatures are required.
 
     \b
     souverixctl pki pins sign pins-2.toml --previous pins-1.toml --signing-key alice.pem --out pins-2.json
     """
-    text, new = _read(file, lambda data: (data, read_pins(data)))
-    old = _read(previous, read_pins)
-    if not old.precedes(new):
+    text, new_pins = _parse_file(file, lambda data: (data, read_pins(data)))
+    old_pins = _parse_file(previous, read_pins)
+    if not old_pins.precedes(new_pins):
         raise BadInput(
-            f"{file} does not follow {previous}",
-            f'it needs name = "{old.name}" and generation = {old.generation + 1}',
+            f"{file} is not a valid successor to {previous}",
+            f'set name = "{old_pins.name}" and generation = {old_pins.generation + 1} in {file}',
         )
-    key = private_key(key_file, passphrase)
-    if not any(each.signs_pins and each.key == key.public_key() for each in old.signers.values()):
+    key = load_private_key(key_file, passphrase)
+    if not any(
+        signer.signs_pins and signer.key == key.public_key() for signer in old_pins.signers.values()
+    ):
         raise BadInput(f"{key_file} is not the key of a signer with signs_pins in {previous}")
-    signed = Envelope(SUCCESSION_TYPE, text, ())
+    envelope = Envelope(SUCCESSION_TYPE, text, ())
     if out.exists():
-        signed, _ = _read(out, read_succession)
-        if signed.payload != text:
-            raise BadInput(f"{out} holds other pins than {file}", "compare them with its signers")
-    others = [
+        envelope, _ = _parse_file(out, read_succession)
+        if envelope.payload != text:
+            raise BadInput(
+                f"{out} already contains pins that differ from {file}",
+                "check with the other signers that you are all signing the same file",
+            )
+    other_signatures = [
         signature
-        for signature in signed.signatures[: old.threshold - 1]
-        if not signed_by(replace(signed, signatures=(signature,)), key.public_key())
+        for signature in envelope.signatures[: old_pins.threshold - 1]
+        if not signed_by(replace(envelope, signatures=(signature,)), key.public_key())
     ]
-    document = sign_envelope(SUCCESSION_TYPE, text, key, others)
-    signers = old.signers_of(read_envelope(document))
-    if len(signers) > len(old.signers_of(signed)):
+    document = sign_envelope(SUCCESSION_TYPE, text, key, other_signatures)
+    signers = old_pins.signers_of(read_envelope(document))
+    if len(signers) > len(old_pins.signers_of(envelope)):
         write_file(out, document, private=False)
     else:
-        signers = old.signers_of(signed)
-    missing = old.threshold - len(signers)
-    state = f"it needs {counted(missing, 'more signature')}" if missing > 0 else "it is complete"
+        signers = old_pins.signers_of(envelope)
+    missing_count = old_pins.threshold - len(signers)
+    state = (
+        f"{counted(missing_count, 'more signature')} required"
+        if missing_count > 0
+        else "ready to publish"
+    )
     session.output.note(f"{out} is signed by {', '.join(signers)}: {state}")
 
 
-@group.command("publish", short_help="Send a signed generation of pins to the nodes of a domain.")
+@group.command("publish", short_help="Publish a signed generation of pins to a domain's nodes.")
 @click.argument("file", metavar="FILE", type=options.FILE)
-@option("--domain DOMAIN", "The domain. Its nodes and all below get it.", required=True)
+@option("--domain DOMAIN", "Publish to the nodes in this domain and its subdomains.", required=True)
 @options.write_options
 def publish_pins(session: Session, file: Path, domain: str, **given: Any) -> None:
-    """Add a succession to the supply policy of a domain. Nodes follow it if their pins allow that.
+    """Add a pin succession to a domain's supply policy. Each node accepts it only if its current pins authorize it.
 
     \b
     souverixctl pki pins publish pins-2.json --domain global
     """
-    document, (_, pins) = _read(file, lambda data: (data, read_succession(data)))
+    document, (_, pins) = _parse_file(file, lambda data: (data, read_succession(data)))
     name = options.full_name(POLICIES.names, domain, POLICIES.listed_by)
 
-    def add() -> Any:
+    def add_succession() -> Any:
         _, policy = POLICIES.fetch(session, name)
         changed = artifact_pb2.SupplyPolicy(name=name, etag=policy.etag)
         changed.spec.pin_successions.extend(dict.fromkeys([*policy.spec.pin_successions, document]))
         return POLICIES.update(session, changed, ["spec.pin_successions"], given)
 
-    done = f"generation {pins.generation} of the pins {pins.name} published in {domain}"
-    present_write(session, repeat_if_changed(add), done)
+    done = f"generation {pins.generation} of pin set {pins.name} published in {domain}"
+    present_write(session, repeat_if_changed(add_succession), done)
 
 
-def _read(path: Path, read: Callable[[bytes], T]) -> T:
-    """Raises `BadInput` and `FilesUnusable`."""
+def _parse_file(path: Path, parse: Callable[[bytes], T]) -> T:
+    """Reads and parses a file. Raises `BadInput` or `FilesUnusable`."""
     data = read_bounded(path, MAX_ENVELOPE_BYTES)
     try:
-        return read(data)
+        return parse(data)
     except ValueError as error:
         raise BadInput(f"{path}: {error}") from error

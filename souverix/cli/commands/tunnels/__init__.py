@@ -1,1 +1,1 @@
-"""Looking into a node: its logs, and its local ports."""
+"""Commands that access a node's logs and local ports through a tunnel."""

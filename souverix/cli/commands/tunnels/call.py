@@ -1,4 +1,4 @@
-"""The caller's end of a tunnel, over the blocking client."""
+"""The client end of a tunnel, which adapts the blocking gRPC client to asyncio."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from souverix.tunnels.endpoint import Endpoint, Local
 from souverix.tunnels.frames import TunnelError
 from souverix.v1.tunnel_pb2 import TunnelFrame
 
-#: Most frames that wait for gRPC. Grants are no limit, because a node can grant any amount.
+#: The send queue limit. Flow control alone does not bound the queue, because a node can grant any amount of credit.
 MAX_WAITING_FRAMES = 8
 
 
 class Tunnel:
-    """One call of `TunnelService`. `first` is its first request."""
+    """A single `TunnelService` RPC. `first` is the request that opens the tunnel."""
 
     def __init__(self, client: Client, first: Any) -> None:
         self._first = first
@@ -34,7 +34,7 @@ class Tunnel:
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
-        """Waits until the node has answered. The call ends with the block. Raises `Refused`."""
+        """Opens the tunnel and waits for the node's first response. Closes the tunnel on exit. Raises `Refused`."""
         self._loop = asyncio.get_running_loop()
         self._next = self._read()
         try:
@@ -46,12 +46,14 @@ class Tunnel:
             self._reader.shutdown(wait=False)
 
     async def run(self, local: Local) -> None:
-        """Returns when the node has confirmed that all bytes have passed. Raises `ClientError`, and local errors."""
+        """Relays data until the node confirms the transfer. Raises `ClientError`, and propagates errors from
+        `local`.
+        """
         async with self.opened():
             try:
                 await Endpoint(self, local).run()
             except TunnelError as error:
-                raise ClientError(f"the tunnel to {self._first.node} is broken: {error}") from error
+                raise ClientError(f"the tunnel to {self._first.node} failed: {error}") from error
             while await self._next is not None:
                 self._next = self._read()
 
@@ -60,17 +62,18 @@ class Tunnel:
         reply = await asyncio.shield(self._next)
         if reply is None:
             if self._has_eof and self._has_sent_eof:
-                self._is_over = True  # Nobody takes the last grants.
+                self._is_over = True  # The queue is no longer drained, so unblock `send`.
                 self._has_room.set()
-                await asyncio.Event().wait()  # What has arrived is still being written.
-            raise TunnelError("it has ended before its last byte")
+                # Block until cancelled, while received data is flushed.
+                await asyncio.Event().wait()
+            raise TunnelError("the stream closed before all data was transferred")
         self._next = self._read()
         frame: TunnelFrame = reply.frame
         self._has_eof |= frame.eof
         return frame
 
     async def send(self, frame: TunnelFrame) -> None:
-        """Queues a frame, once there is room."""
+        """Queues a frame, waiting while the send queue is full."""
         while self._outgoing.qsize() >= MAX_WAITING_FRAMES and not self._is_over:
             self._has_room.clear()
             await self._has_room.wait()
@@ -78,17 +81,21 @@ class Tunnel:
         self._outgoing.put(frame)
 
     def _read(self) -> asyncio.Future[Any]:
-        run = copy_context().run  # It has the reason for the audit log.
+        run = copy_context().run  # The context carries the reason for the audit log.
         return asyncio.wrap_future(self._reader.submit(run, lambda: next(self._replies, None)))
 
     def _requests(self) -> Iterator[Any]:
-        """Each replica that is tried gets its own queue, so that an earlier call takes no frames."""
+        """Returns the request stream for one attempt, with a new queue so that earlier attempts cannot consume
+        frames.
+        """
         self._outgoing.put(None)
         self._outgoing = SimpleQueue()
         return chain([self._first], map(self._take, iter(self._outgoing.get, None)))
 
     def _take(self, frame: TunnelFrame) -> Any:
-        """Runs in a thread of gRPC, which may outlive the loop."""
+        """Wraps a dequeued frame in a request and wakes `send`. Runs in a gRPC thread that may outlive the
+        event loop.
+        """
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._has_room.set)
         return type(self._first)(frame=frame)

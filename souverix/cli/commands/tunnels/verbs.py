@@ -1,4 +1,4 @@
-"""`logs` and `port-forward`: looking into a node."""
+"""`souverixctl logs` and `souverixctl port-forward`."""
 
 from __future__ import annotations
 
@@ -24,42 +24,42 @@ from souverix.settings.options import option
 from souverix.tunnels.endpoint import Local, local_socket
 from souverix.v1 import tunnel_pb2
 
-# A whole log can take hours on a thin link.
+# Transferring an entire log can take hours on a slow link.
 DEFAULT_LINES = 200
 
-# When ssh is done, it sends SIGHUP to its proxy. The tunnel then has so many seconds to end in order.
+# ssh sends SIGHUP to its proxy command on exit. The tunnel then has this long to close cleanly.
 HANG_UP_GRACE_S = 5
 
 
 @click.command(cls=Verb)
 @click.argument("node", metavar="NODE")
 @click.argument("component", default="", metavar="[COMPONENT]")
-@click.option("-f", "--follow", is_flag=True, help="Go on with new lines until you interrupt it.")
+@click.option("-f", "--follow", is_flag=True, help="Stream new lines until interrupted.")
 @option(
     "--since TIME",
-    "Only lines since a time, or since so long ago, such as 2h. Not for a log in a file.",
+    "Show only lines since a timestamp or a relative duration such as 2h. Not supported for file-based logs.",
 )
 @option(
     "--tail N",
-    f"Only the last N lines, in place of --since. Default: {DEFAULT_LINES}.",
+    f"Show only the last N lines. Cannot be combined with --since. Default: {DEFAULT_LINES}.",
     type=click.IntRange(0, 2**31 - 1),
 )
 @reason_of_calls
 def logs(
     session: Session, node: str, component: str, follow: bool, since: str | None, tail: int | None
 ) -> None:
-    """Print a log of a node.
+    """Print a node's logs.
 
-    COMPONENT is a component, or a log that the node's owner has named. Without it, you get the agent's own log. It
-    needs the role log-reader, and is audited. Control characters are escaped. The exit code is 0 only if all lines have
-    arrived.
+    COMPONENT is a component name or a log defined in the node's agent configuration, and defaults to the agent's own
+    log. Reading logs requires the log-reader role and is audited. Control characters are escaped. The exit code is 0
+    only if all lines were received.
 
     \b
     souverixctl logs a1-gw-1
     souverixctl logs a1-gw-1 redis --since 2h -f
     """
     if since and tail is not None:
-        raise BadInput("--since and --tail both say where to begin", "remove one of them")
+        raise BadInput("--since and --tail are mutually exclusive", "DROPHINT")
     query = tunnel_pb2.LogQuery(
         component=component,
         follow=follow,
@@ -68,18 +68,18 @@ def logs(
     )
     decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
 
-    async def nothing() -> bytes:
+    async def read_no_input() -> bytes:
         return b""
 
-    async def show(data: bytes) -> None:
+    async def print_chunk(data: bytes) -> None:
         lines = decoder.decode(data, final=not data).split("\n")
         sys.stdout.write(
-            "\n".join("\t".join(map(escape_unprintable, each.split("\t"))) for each in lines)
+            "\n".join("\t".join(map(escape_unprintable, line.split("\t"))) for line in lines)
         )
         sys.stdout.flush()
 
-    first = tunnel_pb2.ReadLogsRequest(node=node, logs=query)
-    asyncio.run(Tunnel(session.connection, first).run(Local(nothing, show)))
+    request = tunnel_pb2.ReadLogsRequest(node=node, logs=query)
+    asyncio.run(Tunnel(session.connection, request).run(Local(read_no_input, print_chunk)))
 
 
 @click.command("port-forward", cls=Verb)
@@ -87,47 +87,51 @@ def logs(
 @click.argument("port", metavar="PORT")
 @option(
     "--local-port N",
-    "Listen on this port of 127.0.0.1. Default: a free one.",
+    "Local port to listen on at 127.0.0.1. Default: any free port.",
     type=click.IntRange(1, 65535),
 )
-@click.option("--stdio", is_flag=True, help="Carry one connection over stdin and stdout, for ssh.")
+@click.option(
+    "--stdio",
+    is_flag=True,
+    help="Forward a single connection over stdin and stdout, for use as an ssh ProxyCommand.",
+)
 @reason_of_calls
 def port_forward(
     session: Session, node: str, port: str, local_port: int | None, stdio: bool
 ) -> None:
-    """Reach a local port of a node.
+    """Forward a local port to a port on a node.
 
-    PORT is the name that the node's owner has given it. It needs the role port-forwarder, and each connection is
-    audited. The command tries the port once, prints its own address, and listens until you interrupt it. Every user
-    of this machine can connect there.
+    PORT is a port name defined in the node's agent configuration. Forwarding requires the port-forwarder role, and each
+    connection is audited. The command tests the port, prints the local address, and listens until interrupted. Any user
+    on this machine can connect to that address.
 
     \b
     souverixctl port-forward a1-gw-1 web --local-port 8080
     ssh -o ProxyCommand='souverixctl port-forward %h ssh --stdio' admin@a1-gw-1
     """
     if stdio and local_port:
-        raise BadInput("--stdio listens on no port", "remove --local-port or --stdio")
-    first = tunnel_pb2.ForwardPortRequest(node=node, port=port)
+        raise BadInput("--stdio and --local-port are mutually exclusive", "DROPHINT")
+    request = tunnel_pb2.ForwardPortRequest(node=node, port=port)
     if stdio:
         signal.signal(signal.SIGHUP, lambda *_: signal.alarm(HANG_UP_GRACE_S))
-        asyncio.run(Tunnel(session.connection, first).run(Local(_read_stdin, _write_stdout)))
+        asyncio.run(Tunnel(session.connection, request).run(Local(_read_stdin, _write_stdout)))
     else:
-        asyncio.run(_listen(session, session.connection, first, local_port or 0))
+        asyncio.run(_listen(session, session.connection, request, local_port or 0))
 
 
 async def _listen(
-    session: Session, client: Client, first: tunnel_pb2.ForwardPortRequest, port: int
+    session: Session, client: Client, request: tunnel_pb2.ForwardPortRequest, port: int
 ) -> None:
     async def forward(connection: socket.socket) -> None:
         try:
             with local_socket(connection) as local:
-                await Tunnel(client, first).run(local)
+                await Tunnel(client, request).run(local)
         except ClientError as error:
             session.output.error(error)
         except OSError as error:
-            session.output.note(f"a local connection has ended: {error.strerror}")
+            session.output.note(f"local connection closed: {error.strerror}")
 
-    async with Tunnel(client, first).opened():
+    async with Tunnel(client, request).opened():
         listener = socket.create_server(("127.0.0.1", port))
     with listener:
         listener.setblocking(False)
@@ -140,7 +144,7 @@ async def _listen(
 
 async def _read_stdin() -> bytes:
     loop, is_ready, stdin = asyncio.get_running_loop(), asyncio.Event(), sys.stdin.fileno()
-    with suppress(PermissionError):  # A file cannot be waited for, and is always ready.
+    with suppress(PermissionError):  # Regular files cannot be polled, and are always readable.
         loop.add_reader(stdin, is_ready.set)
         try:
             await is_ready.wait()
@@ -151,7 +155,7 @@ async def _read_stdin() -> bytes:
 
 async def _write_stdout(data: bytes) -> None:
     stdout = sys.stdout.fileno()
-    if not data:  # The reader must see the end while the other direction goes on.
+    if not data:  # Signal EOF to the reader while the other direction stays open.
         os.dup2(os.open(os.devnull, os.O_WRONLY), stdout)
     while data:
         data = data[await asyncio.to_thread(os.write, stdout, data) :]

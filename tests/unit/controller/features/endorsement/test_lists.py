@@ -19,7 +19,7 @@ from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key
-from souverix.cli.commands.trust.endorsement import BATCH_ENTRIES
+from souverix.cli.commands.trust.endorsement import MAX_BATCH_ENTRIES
 from souverix.tpm.endorsement import fingerprint
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
@@ -69,7 +69,7 @@ async def test_a_manufacturers_file_is_imported_as_it_comes(root: Controller) ->
     pem = first.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     padded = base64.b64encode(Manufacturer().certify(second) + b"\xff" * 9).decode()
     lines = [f'SN-A;"{pem}";;7;red;till, eu', "", f"SN-B;{padded};south;;;"]
-    lines += [f"n{n};{key(n).upper()};;;;" for n in range(BATCH_ENTRIES)]
+    lines += [f"n{n};{key(n).upper()};;;;" for n in range(MAX_BATCH_ENTRIES)]
     command = importing(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour;Tags")
     assert "--node-column" in await run(root, command, fails=True)
     command += " --node-column 'Serial No' --key-column ek"
