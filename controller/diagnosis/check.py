@@ -29,7 +29,7 @@ from controller.replica.continuity import get_witness_file
 from controller.replica.data_format import check_data_format
 from controller.replica.replica import Replica
 from controller.replica.tree_position import position_problems
-from controller.sync.strategy import Strategy, strategy_of
+from controller.sync.strategy import EffectiveSyncStrategy, effective_sync_strategy
 from souverix.diagnosis.findings import Finding, Outcome, Step
 from souverix.diagnosis.service import why_not_here, why_unwritable
 from souverix.pkcs11.keys import Pkcs11Key
@@ -46,7 +46,7 @@ class StartupCheckResult:
 
     #: None without TLS.
     credentials: Credentials | None
-    strategy: Strategy
+    strategy: EffectiveSyncStrategy
     #: Warnings that would not prevent startup, and checks that were skipped.
     findings: list[Finding]
     #: The CA key, if it is stored in a PKCS#11 token.
@@ -79,7 +79,9 @@ async def check_startup(config: ControllerConfig) -> StartupCheckResult:
                 credentials = replica.credentials.current if replica.credentials else None
                 key = host.issuer.authority().key if host.issuer else None
                 pkcs11_key = key if isinstance(key, Pkcs11Key) else None
-                return StartupCheckResult(credentials, strategy_of(replica), findings, pkcs11_key)
+                return StartupCheckResult(
+                    credentials, effective_sync_strategy(replica), findings, pkcs11_key
+                )
         except ConfigError as error:
             raise ConfigError(
                 str(error).replace(scratch, str(config.controller.data_dir))

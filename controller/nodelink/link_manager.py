@@ -40,7 +40,7 @@ from controller.replica.journal import Journal
 from controller.replica.node_rules import OPERATE
 from controller.replica.replica import Replica
 from controller.scheduling.token_bucket import TokenBucket
-from controller.sync.autonomy import is_bound
+from controller.sync.autonomy import is_autonomy_restricted
 from souverix.agent.v1 import nodelink_pb2
 from souverix.tasks import spawn
 from souverix.trust.identity import Identity, Kind
@@ -80,7 +80,7 @@ class LinkManager:
             agents.enrollment == "open",
             TokenBucket(ENROLLMENTS_PER_S, ENROLLMENTS_BURST, time.monotonic()),
             replica.state,
-            lambda: is_bound(replica, OPERATE),
+            lambda: is_autonomy_restricted(replica, OPERATE),
         )
         self.admission = AdmissionQueue(
             self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s

@@ -34,10 +34,10 @@ from controller.rpc.calls import RejectionAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
 from controller.scheduling.tasks import cancel_and_wait, failure_of
-from controller.sync.bundle.needed import payloads_for_undo
-from controller.sync.content.kept_payloads import KeptPayloads
-from controller.sync.content.payload_rights import PayloadRights
-from controller.sync.content.payloads import PayloadsOfParent
+from controller.sync.bundle.needed import find_rollback_payloads
+from controller.sync.content.kept_payloads import ReplicatedPayloads
+from controller.sync.content.payload_rights import PayloadAuthorizer
+from controller.sync.content.payloads import ParentPayloadClient
 from controller.sync.links import Links
 from controller.telemetry.catalogue import GaugeValue
 from federation.rules.keys import KEY_UNKNOWN
@@ -242,12 +242,12 @@ def _create_authenticator(replica: Replica) -> CertificateAuthenticator | None:
 
 def _create_payload_components(
     replica: Replica, links: Links, blobs: BlobStore
-) -> tuple[KeptPayloads, PayloadRights, Carry]:
+) -> tuple[ReplicatedPayloads, PayloadAuthorizer, Carry]:
     config, data_dir = replica.config, replica.config.controller.data_dir
     source, fetch_owners, find_delta = None, None, None
     carry: Carry = carry_freely
     if config.parent is not None:
-        parent = PayloadsOfParent(replica, links, config.parent)
+        parent = ParentPayloadClient(replica, links, config.parent)
         source, find_delta, carry = limited(
             parent.fetch, parent.find_delta, config.uplink, data_dir
         )
@@ -258,8 +258,10 @@ def _create_payload_components(
         state = replica.state
         return other_releases(state, state.authority.subtree_of(config.controller.domain), digest)
 
-    payloads = KeptPayloads(
+    payloads = ReplicatedPayloads(
         store, source, data_dir / "payload-changes", find_delta, find_delta_bases
     )
-    payloads.rollback_payloads = lambda: payloads_for_undo(replica.state, config.controller.domain)
-    return payloads, PayloadRights(replica, blobs.owners.uploaded, fetch_owners), carry
+    payloads.rollback_payloads = lambda: find_rollback_payloads(
+        replica.state, config.controller.domain
+    )
+    return payloads, PayloadAuthorizer(replica, blobs.owners.uploaded, fetch_owners), carry

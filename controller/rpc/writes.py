@@ -22,7 +22,7 @@ from controller.rpc.request_fields import check_enums
 from controller.rpc.rules.severity_checks import ReviewNeeded
 from controller.rpc.rules.table import RuleCheck
 from controller.rpc.template_checks import check_templates
-from controller.sync.autonomy import is_bound
+from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import AuthorityError, WrongState
 from federation.state.state import FederationState
 from souverix.v1.receipt_pb2 import WriteReceipt
@@ -58,7 +58,7 @@ async def write(
 
     def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
-        context = context._replace(is_bound=is_bound(replica))
+        context = context._replace(is_bound=is_autonomy_restricted(replica))
         check_rules = RuleCheck(replica, caller, request, context.proposal, reviews)
         decide(context._replace(check_rules=check_rules))
         check_rules(context)

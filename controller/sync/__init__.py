@@ -1,6 +1,6 @@
-"""Synchronises events with other controllers over gRPC. `federation/sync/session.py` holds the logic of a session.
+"""Syncs events with other controllers over gRPC. The protocol logic is in `federation/sync/session.py`.
 
-`dialer` keeps the link to the parent, and `service` accepts the links of children. `driver` runs one session. `links`
-knows all open sessions. `forwarded_writes` and `blobs` send writes and chunks over them. `payloads` fetches large files
-beside them.
+`dialer` maintains the link to the parent, and `service` accepts connections from children. `driver` runs a single
+session, and `links` tracks all open sessions. `forwarded_writes` routes writes over those sessions. `content` transfers
+blobs, SBOMs and payloads, and `bundle` implements file-based sync.
 """

@@ -1,7 +1,7 @@
-"""What the children of one replica may still send (`federation/sync/child_limits.py`).
+"""Tracks and persists each child's usage of its sync rate limits (`federation/sync/child_limits.py`).
 
-What they have used is written to a small file beside the log, so that a restart does not refill their limits. Each
-replica has its own file: after a fail-over, the new leader counts from what it noted when it last was leader.
+Usage is saved to a small local file, so that a restart does not reset the limits. The file is not replicated: after a
+failover, the new leader resumes from the usage that it recorded when it was last the leader.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from souverix.v1 import child_limit_pb2
 #: File in the data directory.
 FILE_NAME = "child-limits.json"
 
-#: Interval in seconds between two stores. A crash forgets at most what arrived in this time.
+#: Interval between saves. A crash loses at most this much usage history.
 STORE_INTERVAL_S = 10.0
 
 _log = logging.getLogger(__name__)
 
 
 class ChildBudgets:
-    """The budgets of all children, by the id of their controllers."""
+    """The rate limit budgets of all children, keyed by controller ID."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -39,13 +39,13 @@ class ChildBudgets:
         self._restore()
 
     def of(self, controller: str) -> ChildBudget:
-        """Returns the budget of a child."""
+        """Returns a child's budget, creating it on first use."""
         if controller not in self._budgets:
             self._budgets[controller] = self._budget(controller, {}, monotonic_ms())
         return self._budgets[controller]
 
     async def run(self, journal: Journal) -> None:
-        """Stores what is used, until cancelled, and once more then."""
+        """Saves the usage periodically, and once more when cancelled."""
         try:
             while True:
                 await asyncio.sleep(STORE_INTERVAL_S)
@@ -67,7 +67,7 @@ class ChildBudgets:
         return ChildBudget(partial(self._limit, controller), used, since_ms)
 
     def _limit(self, controller: str) -> child_limit_pb2.ChildLimit:
-        # Looked up each time: budgets are restored before the log is replayed.
+        # Look up the limit on every use, because budgets are restored before the log is replayed.
         config, state = self._replica.config, self._replica.state
         child = state.authority.domain_served_by(controller) or ""
         return limit_of(state, config.controller.domain, child)
@@ -82,13 +82,16 @@ class ChildBudgets:
         ).encode()
 
     def _restore(self) -> None:
-        """Restores the usage that the previous process stored. The limits have refilled since then."""
+        """Loads the usage that the previous process saved, and credits the time that has elapsed since."""
         try:
             stored = json.loads(self._file.read_bytes())
             since_ms = monotonic_ms() - max(0, wall_ms() - stored["time_ms"])
             for controller, uses in stored["children"].items():
-                used = {Measure(Limited(data), in_bytes): float(n) for data, in_bytes, n in uses}
-                self._budgets[controller] = self._budget(controller, used, since_ms)
+                usage = {
+                    Measure(Limited(data), in_bytes): float(amount)
+                    for data, in_bytes, amount in uses
+                }
+                self._budgets[controller] = self._budget(controller, usage, since_ms)
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:

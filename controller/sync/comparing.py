@@ -1,7 +1,7 @@
-"""Compares streams with a peer that holds another version of them, and acts on the result.
+"""Detects and repairs forked event streams during a sync session.
 
-`federation/sync/fork_search.py` finds the point where the versions diverge. This module reads the log for it, and
-exchanges its questions and answers with the peer.
+`federation/sync/fork_search.py` contains the algorithm that finds where two versions diverge. This module performs its
+I/O: it reads the log, exchanges frames with the peer, and commits the resulting truncations.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 
 
 class StreamComparison:
-    """The comparisons of one session: those that this side starts, and those that the peer starts."""
+    """Runs the fork searches of one session, whether initiated locally or by the peer."""
 
     def __init__(
         self,
@@ -43,10 +43,10 @@ class StreamComparison:
         self._answer: asyncio.Future[sync_pb2.ForkFound | sync_pb2.RunShown] | None = None
 
     async def compare(self, effect: Compare) -> bool:
-        """Compares the streams of which the peer holds another version. Returns whether the session may continue now.
+        """Finds and repairs the forks in `effect`. Returns whether the session can continue.
 
-        If it may not, the peer truncates its streams and ends the session. Raises `JournalError` if this replica
-        restarts or the journal fails; also `PeerError`, `LogError`, `InvalidWrite`.
+        False means that the peer must truncate its streams, which closes the session. Raises `JournalError` if this
+        replica restarts or the journal fails. Also raises `PeerError`, `LogError`, `InvalidWrite`.
         """
         peer = self._session.peer
         search = fork_search.compare(
@@ -64,18 +64,18 @@ class StreamComparison:
                 lambda proposal: truncate(proposal, outcome.here, peer, outcome.adopted_offset)
             )
         if outcome.there:
-            demand = sync_pb2.Truncate()
-            for stream, last in outcome.there.items():
-                demand.streams.add(stream=stream_to_message(stream), sequence=last)
-            self._send(sync_pb2.Frame(truncate=demand))
+            request = sync_pb2.Truncate()
+            for stream, last_sequence in outcome.there.items():
+                request.streams.add(stream=stream_to_message(stream), sequence=last_sequence)
+            self._send(sync_pb2.Frame(truncate=request))
         self._session.withhold(outcome.withheld)
         return not outcome.there
 
     async def take(self, frame: sync_pb2.Frame) -> None:
-        """Handles a peer's question, answer or demand to truncate streams.
+        """Handles a fork search request, response or truncation request from the peer.
 
-        Raises the errors of `compare`, and `DataRestricted` if the peer asks for observations that a domain keeps from it.
-        Raises `PeerError` if the peer may not send the frame.
+        Raises `PeerError` if the peer is not allowed to send the frame, `DataKept` if it requests observations that a
+        data policy restricts, and the same errors as `compare`.
         """
         state = self._replica.state
         if frame.HasField("find_fork"):
@@ -87,32 +87,32 @@ class StreamComparison:
             if self._session.peer_role is PeerRole.CHILD and not self._session.scope.is_sent(
                 stream
             ):
-                raise PeerError(f"{stream} is not for this child to see")
+                raise PeerError(f"stream {stream} is not shared with this child")
             run_reply = await self._run(fork_search.show(state, frame.show_run))
             self._send(sync_pb2.Frame(run_shown=run_reply))
         elif frame.HasField("truncate"):
             if self._session.peer_role is not PeerRole.PARENT:
-                raise PeerError("a child may not have its parent's streams truncated")
+                raise PeerError("a child cannot request truncation of its parent's streams")
             streams = await self._run(fork_search.truncated_by_parent(state, frame.truncate))
             if not streams:
-                # The parent waits for the end of the session, which a truncation would bring.
+                # The parent is waiting for the truncation to close the session, so close it with an error instead.
                 raise PeerError("the events to truncate are not in this log")
             await self._journal.submit(
                 lambda proposal: truncate(proposal, streams, self._session.peer)
             )
         elif self._answer is None or self._answer.done():
-            raise PeerError("it matches no request")
+            raise PeerError("received a fork search response without a matching request")
         else:
-            answered = frame.HasField("fork_found")
-            self._answer.set_result(frame.fork_found if answered else frame.run_shown)
+            is_fork_found = frame.HasField("fork_found")
+            self._answer.set_result(frame.fork_found if is_fork_found else frame.run_shown)
 
     def _check_data_policy(self, stream: StreamId) -> None:
         if stream.lane is not Lane.TELEMETRY:
             return
-        state, reader = self._replica.state, self._session.peer_domain
-        if restricted_by := restricting_domain(state, OBSERVATIONS, stream.domain, reader):
+        state, peer_domain = self._replica.state, self._session.peer_domain
+        if restricted_by := restricting_domain(state, OBSERVATIONS, stream.domain, peer_domain):
             raise DataRestricted(
-                f"observations of {stream.domain} are kept in {restricted_by} by its data policy",
+                f"observations from {stream.domain} are restricted to {restricted_by} by its data policy",
                 domain=restricted_by,
             )
 
@@ -125,8 +125,8 @@ class StreamComparison:
                     [reply] = await self._replica.read_commits(request, 1)
                     continue
                 if isinstance(request, event_pb2.Run):
-                    keep = partial(adopt, run=request, peer=self._session.peer)
-                    reply = (await self._journal.submit(keep)).value
+                    adopt_peer_run = partial(adopt, run=request, peer=self._session.peer)
+                    reply = (await self._journal.submit(adopt_peer_run)).value
                     continue
                 self._answer = asyncio.get_running_loop().create_future()
                 if isinstance(request, sync_pb2.FindFork):

@@ -1,4 +1,4 @@
-"""Keeps the link to the parent controller, as the sync strategy requires. It runs only on the leader."""
+"""Maintains the link to the parent controller according to the sync strategy. Runs only on the leader."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from controller.sync.log_search import search_log
 from controller.sync.pending_grants import admit_command
-from controller.sync.strategy import Strategy, strategy_of
+from controller.sync.strategy import EffectiveSyncStrategy, effective_sync_strategy
 from federation.state.names import is_declined
 from federation.state.state import Applied
 from federation.sync.backoff import Backoff
@@ -44,31 +44,31 @@ from souverix.v1 import authority_pb2
 
 _log = logging.getLogger(__name__)
 
-#: A session that lasted longer, in seconds, was stable. When it ends, the back-off starts from the beginning.
+#: The reconnect backoff is reset after a session that lasted longer than this.
 STABLE_AFTER_S = 10.0
 
-#: Maximum pause in seconds between two attempts to reach the parent on a periodic or opportunistic link.
+#: Maximum delay between connection attempts in periodic or opportunistic mode.
 MAX_PROBE_INTERVAL_S = 15.0
 
-#: Maximum size of a message on the link: one frame of joined runs and its envelope, with a reserve.
+#: Maximum gRPC message size: one frame of merged event runs and its envelope, plus headroom.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
-#: Pause in seconds before the next try to open a session with a renewed certificate.
-CHANGE_OVER_RETRY_S = 15.0
+#: Delay before retrying the switch to a renewed certificate.
+CERTIFICATE_SWITCH_RETRY_S = 15.0
 
 #: Timeout for presenting the grant, in seconds. The largest one takes almost five minutes at 9.6 kbit/s.
 PRESENT_GRANT_TIMEOUT_S = 300.0
 
-#: With TLS, the parent rejects the certificate before there is a session that could say goodbye.
+#: With TLS, the parent rejects the certificate before a session exists, so these errors are mapped to goodbye reasons.
 _GOODBYE_REASONS: dict[str, sync_pb2.GoodbyeReason] = {
     Reason.DOMAIN_RETIRED: sync_pb2.GOODBYE_REASON_RETIRED,
     Reason.UNKNOWN_ISSUER: sync_pb2.GOODBYE_REASON_UNKNOWN_PEER,
 }
 
-_BY_PEER = "closed by the peer: "
+_CLOSED_BY_PEER_PREFIX = "closed by the peer: "
 
-#: gRPC sends no pings: on a thin link they wait behind data, and their timeout ends a link that lives. The session has
-#: its own heartbeats and its own window.
+#: gRPC keepalive is disabled, because on a slow link its pings queue behind data and time out on a healthy connection.
+#: The session has its own heartbeats and flow control.
 CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -76,8 +76,8 @@ CHANNEL_OPTIONS = [
 ]
 
 
-class Dialer:
-    """Connects to the parent's addresses in turn."""
+class ParentDialer:
+    """Opens sync sessions to the parent, trying its addresses in turn."""
 
     def __init__(self, replica: Replica, links: Links, parent: ParentSection) -> None:
         self._replica = replica
@@ -88,7 +88,7 @@ class Dialer:
         self._dial_now = asyncio.Event()
         self._dialer = dial.Dialer(CHANNEL_OPTIONS)
         self._leader_since_s = 0.0
-        self._strategy = strategy_of(replica)
+        self._strategy = effective_sync_strategy(replica)
         self._notice: RetirementNotice | None = None
         self._rejection: UnknownToParent | None = None
         links.dial_now = self._dial_now.set
@@ -98,34 +98,40 @@ class Dialer:
             replica.credentials.on_change.append(self._renewed.set)
 
     async def run(self, journal: Journal) -> None:
-        """Keeps the link while this replica is leader, until cancelled."""
+        """Maintains the link until cancelled. Runs as a leader task."""
         await self._addresses.load()
-        self._leader_since_s, self._strategy = time.monotonic(), strategy_of(self._replica)
+        self._leader_since_s, self._strategy = (
+            time.monotonic(),
+            effective_sync_strategy(self._replica),
+        )
         with self._replica.changes.listen(self._follow_strategy):
             await self._keep_link(journal)
 
     def notices(self) -> list[RetirementNotice]:
-        """Returns the parent's word that this controller's domain is retired, unless a session has stood since."""
+        """Returns the parent's notice that this domain is retired, if any. A successful connection clears it."""
         if self._links.link_up(self._parent.controller):
             self._notice = None
         return [self._notice] if self._notice is not None else []
 
     def rejections(self) -> list[UnknownToParent]:
         """Returns why the parent last rejected this controller as unknown, unless it has recognized it since."""
-        is_linked = self._links.link_up(self._parent.controller)
-        return [] if is_linked or self._rejection is None else [self._rejection]
+        is_connected = self._links.link_up(self._parent.controller)
+        return [] if is_connected or self._rejection is None else [self._rejection]
 
     def _follow_strategy(self, applied: Applied) -> None:
-        """Ends a wait that an earlier strategy has planned. The new one may have come in a bundle."""
-        if applied.authority_changed and (strategy := strategy_of(self._replica)) != self._strategy:
+        """Interrupts the current wait when the sync strategy changes, for example through a bundle import."""
+        if (
+            applied.authority_changed
+            and (strategy := effective_sync_strategy(self._replica)) != self._strategy
+        ):
             self._strategy = strategy
             if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                 self._dial_now.set()
 
     def _note_retirement(self, message: str) -> None:
         if self._notice is None:
-            _log.error("the parent says that this domain is retired", extra={"reason": message})
-        self._notice = RetirementNotice(message.removeprefix(_BY_PEER))
+            _log.error("the parent reports that this domain is retired", extra={"reason": message})
+        self._notice = RetirementNotice(message.removeprefix(_CLOSED_BY_PEER_PREFIX))
 
     async def _keep_link(self, journal: Journal) -> None:
         attempt = 0
@@ -134,65 +140,68 @@ class Dialer:
                 await self._dial_now.wait()
             self._dial_now.clear()
             strategy = self._strategy
-            ended = await self._one_session(journal, strategy)
-            if ended.reason == sync_pb2.GOODBYE_REASON_RETIRED:
-                self._note_retirement(ended.message)
-            if ended.reason == sync_pb2.GOODBYE_REASON_LEVEL:
+            result = await self._one_session(journal, strategy)
+            if result.reason == sync_pb2.GOODBYE_REASON_RETIRED:
+                self._note_retirement(result.message)
+            if result.reason == sync_pb2.GOODBYE_REASON_LEVEL:
                 attempt = 0
                 if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                     await self._pause(strategy.frequency_s)
                 continue
             if self._strategy != strategy:
                 continue
-            if ended.lasted_s > STABLE_AFTER_S:
+            if result.lasted_s > STABLE_AFTER_S:
                 attempt = 0
-            delay_ms = ended.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
+            delay_ms = result.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
             attempt += 1
             if strategy.mode in (
                 authority_pb2.SYNC_MODE_OPPORTUNISTIC,
                 authority_pb2.SYNC_MODE_PERIODIC,
             ):
                 delay_ms = min(delay_ms, int(MAX_PROBE_INTERVAL_S * 1000))
-            self._links.attempt_failed(self._parent.controller, ended.message, wall_ms() + delay_ms)
+            self._links.attempt_failed(
+                self._parent.controller, result.message, wall_ms() + delay_ms
+            )
             await self._pause(delay_ms / 1000)
 
-    async def _one_session(self, journal: Journal, strategy: Strategy) -> _SessionEnd:
-        """Runs a session until it ends. When the certificate is renewed, a new session first takes over from the old
-        one.
-        """
+    async def _one_session(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionEnd:
+        """Runs a session until it closes, switching to a new session whenever the certificate is renewed."""
         current = self._begin(journal, strategy)
         try:
             while True:
-                renewed = asyncio.create_task(self._renewed.wait())
+                renewal_task = asyncio.create_task(self._renewed.wait())
                 try:
-                    await asyncio.wait({current.task, renewed}, return_when=asyncio.FIRST_COMPLETED)
+                    await asyncio.wait(
+                        {current.task, renewal_task}, return_when=asyncio.FIRST_COMPLETED
+                    )
                 finally:
-                    renewed.cancel()
+                    renewal_task.cancel()
                 if current.task.done():
                     return current.task.result()
                 current = await self._switch_certificate(current, journal, strategy)
         finally:
             await cancel_and_wait(current.task)
 
-    def _begin(self, journal: Journal, strategy: Strategy) -> _Attempt:
+    def _begin(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionAttempt:
         reloaded = self._replica.credentials
         credentials = reloaded.current if reloaded is not None else None
         self._renewed.clear()
         driver = self._driver(journal, strategy)
-        return _Attempt(
+        return _SessionAttempt(
             driver, spawn(self._run_session(driver, strategy, credentials), on_failure=None)
         )
 
     async def _switch_certificate(
-        self, current: _Attempt, journal: Journal, strategy: Strategy
-    ) -> _Attempt:
-        """Opens a session with the renewed certificate, and only then ends the current one. Returns the session that
-        continues. If the new session fails, it is tried again later.
+        self, current: _SessionAttempt, journal: Journal, strategy: EffectiveSyncStrategy
+    ) -> _SessionAttempt:
+        """Opens a session with the renewed certificate before closing the current one. Returns the active session.
+
+        If the new session fails, the current one is kept and the switch is retried later.
         """
         successor = self._begin(journal, strategy)
         live = asyncio.create_task(successor.driver.live.wait())
         try:
-            # The successor ends by itself if the parent is silent.
+            # No timeout is needed, because the new session closes itself if the parent does not respond.
             await asyncio.wait(
                 {live, successor.task, current.task}, return_when=asyncio.FIRST_COMPLETED
             )
@@ -200,7 +209,7 @@ class Dialer:
             live.cancel()
         if not successor.driver.live.is_set():
             await cancel_and_wait(successor.task)
-            await asyncio.wait({current.task}, timeout=CHANGE_OVER_RETRY_S)
+            await asyncio.wait({current.task}, timeout=CERTIFICATE_SWITCH_RETRY_S)
             self._renewed.set()
             return current
         await self._links.wait_until_drained(current.driver)
@@ -209,7 +218,7 @@ class Dialer:
         await cancel_and_wait(current.task)
         return successor
 
-    def _driver(self, journal: Journal, strategy: Strategy) -> SessionDriver:
+    def _driver(self, journal: Journal, strategy: EffectiveSyncStrategy) -> SessionDriver:
         config = self._replica.config
         session = Session(
             self._replica.state,
@@ -237,41 +246,44 @@ class Dialer:
         )
 
     async def _run_session(
-        self, driver: SessionDriver, strategy: Strategy, credentials: Credentials | None
+        self,
+        driver: SessionDriver,
+        strategy: EffectiveSyncStrategy,
+        credentials: Credentials | None,
     ) -> _SessionEnd:
-        # The parent's certificate names the domain one level above that of our own certificate.
+        # The parent's expected server name is derived from this controller's certificate, one domain level up.
         tls, proofs, signer = None, [], self._replica.signer
         if credentials is not None:
             tls = ClientTls.of(credentials, credentials.controller_name(levels_up=1))
             signers = (*signer.store.shared.signing_keys, signer.current)
             proofs = create_proofs(signers, fingerprint(credentials.leaf))
 
-        def end_when_changed(applied: Applied) -> None:
+        def close_on_strategy_change(applied: Applied) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
-            if applied.authority_changed and strategy_of(self._replica) != strategy:
+            if applied.authority_changed and effective_sync_strategy(self._replica) != strategy:
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
 
         self._links.opened(driver, PeerRole.PARENT)
         close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
-        began_s = time.monotonic()
-        hints: list[str] = []
+        started_s = time.monotonic()
+        leader_hints: list[str] = []
         try:
             async with await self._dialer.open(self._addresses.current, tls) as connection:
                 driver.on_replicas = partial(self._addresses.learn, route=connection.route)
-                driver.address, began_s = connection.route.address, time.monotonic()
+                driver.address, started_s = connection.route.address, time.monotonic()
                 call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(
                     metadata=tuple(proofs)
                 )
                 sender = spawn(_send_frames(call, driver), on_failure=driver.abort)
                 try:
-                    with self._replica.changes.listen(end_when_changed):
-                        close = await driver.run(_frames(call, hints))
+                    with self._replica.changes.listen(close_on_strategy_change):
+                        close = await driver.run(_receive_frames(call, leader_hints))
                 finally:
                     await cancel_and_wait(sender)
                     call.cancel()
                 if (
                     close.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
-                    and close.message.startswith(_BY_PEER)
+                    and close.message.startswith(_CLOSED_BY_PEER_PREFIX)
                 ):
                     outcome = await self._present_grant(connection.channel)
                     close = Close(close.reason, f"{close.message}; {outcome}")
@@ -279,12 +291,12 @@ class Dialer:
                 elif driver.live.is_set() or close.reason == sync_pb2.GOODBYE_REASON_RETIRED:
                     self._rejection = None
             if not driver.live.is_set():
-                self._dialer.refused(connection.route, *hints[:1])
+                self._dialer.refused(connection.route, *leader_hints[:1])
             elif close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
                 self._dialer.ended(connection.route)
         except dial.Unreachable as error:
             close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"UNAVAILABLE: {error}")
-            began_s = time.monotonic()
+            started_s = time.monotonic()
         finally:
             self._links.ended(driver, close.message)
         if close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
@@ -293,17 +305,20 @@ class Dialer:
                 extra={"address": driver.address, "reason": close.message},
             )
         return _SessionEnd(
-            close.reason, close.message, close.retry_after_ms, time.monotonic() - began_s
+            close.reason, close.message, close.retry_after_ms, time.monotonic() - started_s
         )
 
     async def _present_grant(self, channel: grpc.aio.Channel) -> str:
         """Presents the grant to a parent that does not know this controller. Returns the outcome, for operators."""
-        own, parent = self._replica.config.controller, self._parent.controller
-        grant = await search_log(self._replica, read_grant(self._replica.state, own.domain, parent))
+        controller, parent = self._replica.config.controller, self._parent.controller
+        grant = await search_log(
+            self._replica, read_grant(self._replica.state, controller.domain, parent)
+        )
         if not grant.runs:
             return (
-                f"this controller has never synced with {parent}, so it cannot prove its membership; register it "
-                "there, or remove its settings and data and join with a new token"
+                f"this controller has never synced with {parent}, so it cannot prove its membership; "
+                "register it at the parent, or delete its configuration and data and join with a new "
+                "token"
             )
         try:
             response = await sync_pb2_grpc.SyncServiceStub(channel).PresentGrant(
@@ -314,12 +329,12 @@ class Dialer:
         if response.rejection:
             return f"{parent} rejected this controller's grant: {response.rejection}"
         return (
-            f"{parent} lost this controller's grant in a restore. Local writes are kept, and sync after an "
-            f"administrator runs this at {parent}: {admit_command(own.id)}"
+            f"{parent} lost this controller's grant in a restore. Local writes are retained and will "
+            f"sync after an administrator runs this command at {parent}: {admit_command(controller.id)}"
         )
 
     def _backlog_events(self) -> int:
-        """Returns an upper estimate of the events of the own subtree that are not yet durable at the parent."""
+        """Returns an upper bound on the number of events in this subtree that the parent has not acknowledged."""
         state, durability = self._replica.state, self._replica.durability
         own_domain = self._replica.config.controller.domain
         path = state.authority.path_of(own_domain)
@@ -331,15 +346,15 @@ class Dialer:
             and not is_declined(state, own_domain, stream.domain)
         )
 
-    async def _pause(self, pause_s: float) -> None:
-        """Waits, but returns early if an operator requests a session."""
+    async def _pause(self, delay_s: float) -> None:
+        """Sleeps for `delay_s`, or until an immediate sync is requested."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._dial_now.wait(), pause_s)
+            await asyncio.wait_for(self._dial_now.wait(), delay_s)
 
 
 @dataclass(frozen=True, slots=True)
-class _Attempt:
-    """One session with the parent. The result of `task` tells how it ended."""
+class _SessionAttempt:
+    """A connection attempt to the parent. The result of `task` describes how the session ended."""
 
     driver: SessionDriver
     task: asyncio.Task[_SessionEnd]
@@ -362,21 +377,21 @@ async def _send_frames(
             await call.write(sync_pb2.ConnectRequest(frame=frame))
         await call.done_writing()
     except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-        return  # the reading side gets the same error and ends the session
+        return  # The reader gets the same error and closes the session.
 
 
-async def _frames(
+async def _receive_frames(
     call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse],
-    hints: list[str],
+    leader_hints: list[str],
 ) -> AsyncIterator[sync_pb2.Frame]:
-    """Yields the parent's frames. Adds to `hints` the leader's address, if a goodbye names it."""
+    """Yields the frames received from the parent. Appends the leader address from a goodbye frame to `leader_hints`."""
     try:
         while True:
             response = await call.read()
             if not isinstance(response, sync_pb2.ConnectResponse):
                 return
             if response.frame.HasField("goodbye"):
-                hints.append(response.frame.goodbye.leader_address)
+                leader_hints.append(response.frame.goodbye.leader_address)
             yield response.frame
     except grpc.aio.AioRpcError as error:
         if (reason := _GOODBYE_REASONS.get(reason_of(error))) is None:

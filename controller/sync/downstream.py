@@ -1,4 +1,4 @@
-"""Applies a parent's downstream settings to its session with one child (decision 117)."""
+"""Batches the changes that a parent sends to a child, according to the `[downstream]` configuration."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.sync.session import Session
 
-#: The control events that wait in the mode "batch". All others expire, or decide about trust and authority.
+#: The control events that "batch" mode defers. All others are time-sensitive or affect trust or authority.
 _BATCHED: Final = frozenset(
     {
         aspects.POLICY, aspects.DOMAIN_SPEC, aspects.EXISTENCE, aspects.DELIVERY,
@@ -22,9 +22,9 @@ _BATCHED: Final = frozenset(
     }
 )  # fmt: skip
 
-_CONTROL: Final = frozenset(each for each in aspects.DECLARED if each.lane is Lane.CONTROL)
+_CONTROL: Final = frozenset(aspect for aspect in aspects.DECLARED if aspect.lane is Lane.CONTROL)
 
-#: What decides about trust outside of the control lane: a quarantine, the key of an agent, an artifact that is refused.
+#: Events outside the control lane that affect trust, such as quarantines, agent keys and artifact rejections.
 _TRUST: Final = frozenset(
     {
         aspects.LIFECYCLE, aspects.AGENT_KEY, aspects.RECONNECT_INCIDENT, aspects.ATTESTATION_TRIGGER,
@@ -33,17 +33,17 @@ _TRUST: Final = frozenset(
     }
 )  # fmt: skip
 
-#: By mode, the events that are sent at once, together with all that waits.
+#: For each mode, the events that trigger an immediate flush of all deferred changes.
 _URGENT: Final = {"push": _CONTROL | _TRUST, "batch": (_CONTROL - _BATCHED) | _TRUST}
 
 
-class Downstream:
-    """Decides when new commits go to a child. Until `session` has been in sync once, nothing waits."""
+class DownstreamBatcher:
+    """Decides when new commits are sent to a child. Nothing is deferred until `session` has caught up once."""
 
     session: Session
 
     def __init__(self, config: ControllerConfig, children: Mapping[str, str]) -> None:
-        """`children` has the domain of each child's controller."""
+        """`children` maps each child's controller ID to its domain."""
         self._default = config.downstream
         by_domain = {section.domain: section for section in config.downstream.domains}
         self._sections = {
@@ -54,34 +54,38 @@ class Downstream:
 
     @property
     def may_hold(self) -> bool:
-        """Whether changes may wait for any child."""
+        """Whether changes can be deferred for any child."""
         return any(section.frequency_s for section in self._sections.values())
 
     @property
     def has_frequency(self) -> bool:
-        """Whether changes may wait for the child of this session."""
+        """Whether changes can be deferred for this session's child."""
         return self._section.frequency_s > 0
 
     def batch_events(self, child: str) -> int:
-        """Returns the most events in one run for a child; 0: the default."""
+        """Returns the maximum number of events per run for a child, or 0 to use the default."""
         return self._sections.get(child, self._default).batch_size
 
     def note(self, applied: AppliedCommit) -> None:
-        """Ends the wait if a commit holds something urgent for the child."""
+        """Flushes deferred changes if a commit contains an urgent event for the child."""
         section, session = self._section, self.session
-        of_others = (each for each in applied.streams if each.origin.controller != session.peer)
-        if section.frequency_s and any(map(session.scope.is_sent, of_others)):
-            urgent = _URGENT[section.mode]
-            if any(key.aspect in urgent and session.shares(key.domain) for key in applied.keys):
+        other_origin_streams = (
+            stream for stream in applied.streams if stream.origin.controller != session.peer
+        )
+        if section.frequency_s and any(map(session.scope.is_sent, other_origin_streams)):
+            urgent_aspects = _URGENT[section.mode]
+            if any(
+                key.aspect in urgent_aspects and session.shares(key.domain) for key in applied.keys
+            ):
                 self.flush()
 
-    def flush(self, lasting_s: float = 0.0) -> None:
-        """Ends the wait. The next one begins after `lasting_s`."""
+    def flush(self, duration_s: float = 0.0) -> None:
+        """Releases deferred changes, and suspends batching for `duration_s` seconds."""
         self._due_s = 0.0
-        self._open_until_s = max(self._open_until_s, time.monotonic() + lasting_s)
+        self._open_until_s = max(self._open_until_s, time.monotonic() + duration_s)
 
     def is_held(self) -> bool:
-        """Tells whether new commits must wait now. If they go, the next wait begins."""
+        """Returns whether new commits must be deferred. If a batch is due, this also schedules the next one."""
         frequency_s, now_s = self._section.frequency_s, time.monotonic()
         if not frequency_s:
             return False
@@ -92,7 +96,7 @@ class Downstream:
         return self.session.debt(0).events > 0
 
     def due_in_s(self, behind_ms: int) -> float | None:
-        """Returns the seconds until waiting changes are sent; None unless the settings explain the child's lag."""
+        """Returns the seconds until the next batch, or None if batching does not account for a lag of `behind_ms`."""
         frequency_s = self._section.frequency_s
         is_planned = frequency_s and 0 < behind_ms / 1000 <= frequency_s + grace_s(frequency_s)
         return max(0.0, self._due_s - time.monotonic()) if is_planned else None

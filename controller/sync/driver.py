@@ -22,7 +22,7 @@ from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.comparing import StreamComparison
-from controller.sync.downstream import Downstream
+from controller.sync.downstream import DownstreamBatcher
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC
@@ -55,49 +55,49 @@ from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 
-#: Bytes read from the log at once for a peer: the size of four frames, so that reading and sending overlap.
+#: Page size for log reads. It spans four frames, so that reading overlaps with sending.
 READ_BYTES = 1024 * 1024
 
-#: Time after which the peer should connect again when streams were repaired, because the repaired side replays its log.
-COMPARE_AGAIN_MS = 1_000
+#: Reconnect delay after a fork repair, which gives the repaired side time to replay its log.
+REPAIR_RECONNECT_DELAY_MS = 1_000
 
-#: Frames with which two sides find where their versions of a stream diverge.
-COMPARING_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
+#: The frame types used to find and repair a stream fork.
+FORK_REPAIR_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
 
-#: Interval in seconds at which a session checks its timers, and sends the reports that wait.
+#: Interval at which a session checks its timers and sends batched reports.
 TICK_S = 1.0
 
-#: Pause in seconds before the next try after the log was unavailable.
+#: Retry delay while the log is unavailable.
 RETRY_S = 0.5
 
-#: Time in seconds, beyond the round trip, for the goodbye to arrive, and for the peer to end its side. Callers that
-#: wait for the end are delayed by this time.
+#: Grace period, in addition to the round-trip time, for the peer to receive a goodbye frame and close its side. Closing
+#: a session can take this long.
 GOODBYE_TIMEOUT_S = 1.0
 
 
 class SessionListener(Protocol):
-    """What a session reports to. `links.Links` implements it."""
+    """Callbacks for session events, implemented by `links.Links`."""
 
     def live(self, driver: SessionDriver) -> None:
-        """The session now exchanges events."""
+        """Called when the handshake is complete and the session starts exchanging events."""
 
     def acknowledged(
         self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
     ) -> None:
-        """The peer has acknowledged positions as durable at a domain."""
+        """Called when the peer acknowledges that `positions` are durable at `domain`."""
 
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
-        """A frame has arrived that is not part of syncing."""
+        """Called for each received frame that is not part of event replication."""
 
     def arriving(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
-        """Runs are about to be committed."""
+        """Called before received event runs are committed."""
 
     async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
-        """The peer did not get what it requested with a frame."""
+        """Records that a peer's request of type `frame` was denied."""
 
 
 class SessionDriver:
-    """Runs one session over one stream. `run` returns how the session ended."""
+    """Runs a sync session over a gRPC stream."""
 
     def __init__(
         self,
@@ -110,30 +110,30 @@ class SessionDriver:
     ) -> None:
         self.session = session
         self.address = address
-        #: Set for a session with the parent: takes the addresses of its replicas.
+        #: In a session with the parent, called with the advertised addresses of the parent's replicas.
         self.on_replicas: Callable[[ReplicaAddresses], None] = lambda addresses: None
         #: Fingerprint of the certificate that the child presented; empty without TLS.
         self.certificate = certificate
         self.last_seen_ms = 0
         #: When the last frame arrived, in monotonic seconds; None if none has arrived yet.
         self.heard_s: float | None = None
-        #: The period in which the peer had nothing more to send; None if some of its backlog has not arrived yet.
+        #: The period during which the peer had nothing left to send, or None until its backlog has arrived.
         self.in_sync_period: InSyncPeriod | None = None
         self._first_heard_s: float | None = None
-        #: Set when the session exchanges events.
+        #: Set when the session starts exchanging events.
         self.live = asyncio.Event()
         self.closed: Close | None = None
         #: Set for a session with a child.
-        self.downstream: Downstream | None = None
+        self.downstream: DownstreamBatcher | None = None
         self._may_have_frames = asyncio.Event()
         self._replica = replica
         self._journal = journal
         self._links = links
         self._verifier = RunVerifier(replica.state)
         self._comparison = StreamComparison(replica, journal, session, self._put)
-        #: Streams of which a run was not taken. This session cannot accept later runs of them.
+        #: Streams with a run that was not accepted. This session cannot accept any later runs in them.
         self._quarantined: set[StreamId] = set()
-        #: Those of them that can continue once their held events take effect.
+        #: The quarantined streams that can resume once their blocked events have been applied.
         self._no_room: set[StreamId] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._ended = asyncio.Event()
@@ -144,22 +144,22 @@ class SessionDriver:
         self._trace = SessionTrace(replica.telemetry)
 
     async def run(self, incoming: AsyncIterator[sync_pb2.Frame]) -> Close:
-        """Runs the session until either side ends it."""
+        """Runs the session until either side closes it, and returns the reason."""
         with self._replica.changes.listen(self._on_applied):
             self._execute(self.session.opened(monotonic_ms(), self._clock()))
-            receiving = self.start_task(self._receive(incoming))
+            receive_task = self.start_task(self._receive(incoming))
             self.start_task(self._tick())
             try:
                 await self._ended.wait()
-                # Cancelling a read cancels the whole call, and with it the frames that were written last.
-                await asyncio.wait({receiving}, timeout=self.allow_s(GOODBYE_TIMEOUT_S))
+                # Wait for the peer to close, because cancelling a read cancels the RPC and drops unsent frames.
+                await asyncio.wait({receive_task}, timeout=self.allow_s(GOODBYE_TIMEOUT_S))
             finally:
                 self._trace.end()
                 await cancel_and_wait(*self._tasks)
         return self.closed or Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the connection was lost")
 
     async def next_frame(self) -> sync_pb2.Frame | None:
-        """Returns what to write to the stream next, and waits for it if necessary; None after the last frame."""
+        """Waits for the next outgoing frame. Returns None once the session is closed and drained."""
         while (frame := self.session.transport.next_frame(monotonic_ms())) is None:
             if self._ended.is_set():
                 return None
@@ -168,7 +168,7 @@ class SessionDriver:
         return frame
 
     def allow_s(self, work_s: float, size_bytes: int = 0) -> float:
-        """Returns the time to allow for an exchange with the peer: `work_s`, and what the measured path adds."""
+        """Returns a timeout of `work_s` plus the estimated time to transfer `size_bytes` over this link."""
         return work_s + min(self.session.transport.path.transfer_s(size_bytes), MAX_SILENCE_S)
 
     @property
@@ -178,71 +178,71 @@ class SessionDriver:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the peer has everything but what waits for the next tick, or for the downstream frequency."""
+        """Whether the peer is up to date, apart from changes batched until the next tick or downstream interval."""
         return self._only_reports and self.session.is_idle
 
     @property
     def peer_clock_ms(self) -> int | None:
-        """The time nearest to ours that the peer's clock can show, in milliseconds since the epoch; None: not known."""
+        """The estimate of the peer's clock that is closest to the local clock, in Unix milliseconds, or None."""
         return self.session.heartbeats.peer_clock_ms(monotonic_ms(), wall_ms())
 
     @property
     def last_in_sync_wall_ms(self) -> int | None:
-        """When both sides were last in sync, in milliseconds since the epoch; None: not yet."""
+        """When both sides were last in sync, in Unix milliseconds, or None if they have not been yet."""
         in_sync_ms = self.session.last_in_sync_ms
         return None if in_sync_ms is None else wall_ms() - (monotonic_ms() - in_sync_ms)
 
     def inherit_in_sync_period(self, earlier: SessionDriver) -> None:
-        """Takes over the in-sync period of a session with the same process: the link was never down."""
+        """Carries over the in-sync period from a session with the same replica, since the link never went down."""
         if earlier.session.peer_replica == self.session.peer_replica:
             self.in_sync_period = earlier.in_sync_period
 
     def send(self, frame: sync_pb2.Frame) -> None:
-        """Sends a frame that is not part of syncing."""
+        """Sends a frame that is not part of event replication."""
         self._put(frame)
 
     def advertise(self, addresses: ReplicaAddresses | None) -> None:
-        """Tells a child where the replicas are reached, if that is known."""
+        """Sends this controller's replica addresses to the child, if they are known."""
         if addresses is not None:
             self._put(sync_pb2.Frame(replicas=addresses))
 
-    def flush(self, lasting_s: float = 0.0) -> None:
-        """Sends a child now what waits for the downstream frequency, and also what comes within `lasting_s`."""
+    def flush(self, duration_s: float = 0.0) -> None:
+        """Sends all deferred changes to the child now, and suspends batching for `duration_s` seconds."""
         if self.downstream is not None:
-            self.downstream.flush(lasting_s)
+            self.downstream.flush(duration_s)
             self._only_reports = False
             self._schedule_wake()
 
-    def stop_pacing(self, for_s: float) -> None:
-        """Sends the reports that wait, and for some seconds each new one at once."""
-        self._unpaced_until_s = time.monotonic() + for_s
+    def stop_pacing(self, duration_s: float) -> None:
+        """Sends all batched reports now, and suspends report batching for `duration_s` seconds."""
+        self._unpaced_until_s = time.monotonic() + duration_s
         self._schedule_wake()
 
     def request_flush(self) -> None:
-        """Asks the parent to `flush`, if it may hold changes back. It counts as in sync only once it says so again."""
+        """Asks a batching parent to flush, and treats it as out of sync until it reports otherwise."""
         if self.live.is_set() and self.session.peer_hello.holds_changes:
             self.session.peer_in_sync = False
             self.send(sync_pb2.Frame(flush={}))
 
     def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
-        """Passes on an acknowledgement from a higher level."""
+        """Forwards an ancestor's durability acknowledgement to the child."""
         self._execute(self.session.durable_above(domain, positions, monotonic_ms()))
 
     def value_settled(self, chunk: ContentClaim) -> None:
-        """Tells the session that a chunk has arrived, or is lost. Events that name it may now be acknowledged."""
+        """Notifies the session that a chunk is stored or lost, so events that reference it can be acknowledged."""
         self._execute(self.session.value_settled(chunk, monotonic_ms()))
 
     def set_fetching(self, is_fetching: bool) -> None:
-        """Keeps a session that ends when both sides are in sync open, while an SBOM is fetched."""
+        """Keeps the session open during an SBOM transfer, even if it would normally close once in sync."""
         self.session.is_fetching = is_fetching
         self._announce_in_sync()
 
     def values_compared(self) -> None:
-        """Tells the session that all telemetry received earlier was checked for missing chunks."""
+        """Notifies the session that previously received telemetry has been scanned for missing chunks."""
         self._execute(self.session.values_compared(monotonic_ms()))
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> None:
-        """Ends the session from this side."""
+        """Closes the session and sends the reason to the peer."""
         self._execute(self.session.close(reason, message, retry_after_ms))
         self._end()
 
@@ -260,7 +260,7 @@ class SessionDriver:
             elif isinstance(effect, Compare):
                 self.start_task(self._compare(effect))
             elif isinstance(effect, Deliver):
-                if effect.frame.WhichOneof("kind") in COMPARING_FRAMES:
+                if effect.frame.WhichOneof("kind") in FORK_REPAIR_FRAMES:
                     self.start_task(self._on_compare_frame(effect.frame))
                 elif effect.frame.HasField("flush"):
                     self.flush()
@@ -282,13 +282,13 @@ class SessionDriver:
         try:
             self.session.transport.put(frame, is_backlog=is_backlog)
         except PeerTooSlow as error:
-            # Send no goodbye: it would wait behind all other frames.
+            # Skip the goodbye frame, because it would queue behind all other frames.
             self.session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
             self.closed = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
             self._end()
 
     async def _receive(self, incoming: AsyncIterator[sync_pb2.Frame]) -> None:
-        """Receives frames until the peer ends its side."""
+        """Receives frames until the peer closes its side of the stream."""
         message = "the connection was lost"
         try:
             async for frame in incoming:
@@ -315,7 +315,7 @@ class SessionDriver:
             and now_s - self._first_heard_s >= AUTONOMOUS_AFTER_S
             and not self.session.heartbeats.peer_has_backlog
         ):
-            # A link that is never idle always has something on its way, so it counts as in sync after this time.
+            # A busy link always has events in flight, so treat it as in sync once the peer has no backlog.
             self.in_sync_period = InSyncPeriod(now_s, now_s)
 
     async def _tick(self) -> None:
@@ -330,7 +330,7 @@ class SessionDriver:
                 reading.first_offset, READ_BYTES, control_only=reading.control_only
             )
         except LogError as error:
-            self._fail(f"the log cannot be read: {error}")
+            self._fail(f"failed to read the event log: {error}")
             return
         if not commits:
             self._fail(f"the log is missing commit {reading.first_offset}")
@@ -339,21 +339,25 @@ class SessionDriver:
         self._announce_in_sync()
 
     async def _ingest(self, effect: Ingest) -> None:
-        """Submits runs to the journal, and acknowledges them once they are durable. A gap ends the session, so that the
-        next one compares positions again.
+        """Commits received runs and acknowledges them once they are durable.
+
+        A sequence gap closes the session, so that the next handshake exchanges positions again.
         """
         scope = self.session.scope
         self._links.arriving(self, [r for r in effect.runs if scope.may_hold(r.stream.domain)])
-        verified = [self._verifier.verify_run(run) for run in effect.runs]
+        verified_runs = [self._verifier.verify_run(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
-            return [receive_on_link(proposal, scope, each.run, each) for each in verified]
+            return [
+                receive_on_link(proposal, scope, checked_run.run, checked_run)
+                for checked_run in verified_runs
+            ]
 
         try:
             with self._trace.ingest(effect.runs, effect.size) as span:
                 committed = await self._commit(receive, span.context)
         except (JournalError, LogError, InvalidWrite) as error:
-            self._fail(f"failed to commit runs: {error}")
+            self._fail(f"failed to commit received events: {error}")
             return
         streams = [stream_from_message(run.stream) for run in effect.runs]
         for stream, run, receipt in zip(streams, effect.runs, committed.value, strict=True):
@@ -365,17 +369,16 @@ class SessionDriver:
                     self.session.await_key(run.seal.key_id)
                     self._schedule_wake()
             elif receipt is Receipt.GAP and stream not in self._quarantined:
-                self._fail(
-                    "a run does not follow the events held here; reconnecting to compare positions"
-                )
+                self._fail("gap in the received events; reconnecting to compare stream positions")
                 return
         self._execute(self.session.ingested(streams, effect.size, monotonic_ms()))
 
     async def _commit(
         self, receive: Callable[[Proposal], list[Receipt]], trace: str
     ) -> CommitResult[list[Receipt]]:
-        """Submits runs, and waits while the log is unavailable. The session stays open meanwhile, for local writes and
-        for forwarded calls. Raises the errors of the journal.
+        """Submits runs to the journal, retrying while the log is unavailable. Other journal errors propagate.
+
+        The session stays open during the outage, so that it can still carry local events and forwarded requests.
         """
         while True:
             try:
@@ -386,11 +389,11 @@ class SessionDriver:
                 await asyncio.sleep(RETRY_S)
 
     async def _compare(self, effect: Compare) -> None:
-        """Compares the streams of which the peer holds another version, and continues the session if it may."""
+        """Repairs forked streams, and resumes the session if possible."""
         try:
             may_continue = await self._comparison.compare(effect)
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
-            self._fail(f"failed to compare streams: {error}", COMPARE_AGAIN_MS)
+            self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)
             return
         if may_continue:
             self._execute(self.session.compared(monotonic_ms(), self._clock()))
@@ -403,10 +406,10 @@ class SessionDriver:
             await self._links.note_refusal(self, "ShowRun", error)
             self._fail(str(error))
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
-            self._fail(f"failed to compare streams: {error}", COMPARE_AGAIN_MS)
+            self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)
 
     def _on_applied(self, applied: Applied) -> None:
-        # A domain's spec holds its data policy, which decides whether observations are sent.
+        # A domain spec includes the data policy, which determines whether observations are sent.
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._tree_changed = True
         self._only_reports = self._only_reports and holds_only_reports(applied)
@@ -426,7 +429,7 @@ class SessionDriver:
         only_reports, self._only_reports = self._only_reports, True
         only_reports = only_reports and time.monotonic() >= self._unpaced_until_s
         if self._no_room and not self._no_room <= self._replica.state.blocked:
-            self._fail("blocked streams can continue; reconnecting to compare positions")
+            self._fail("blocked streams can resume; reconnecting to compare stream positions")
             return
         self._execute(
             self.session.advanced(
@@ -449,7 +452,7 @@ class SessionDriver:
             self._may_have_frames.set()
 
     def _clock(self) -> int:
-        """Returns the clock reading that is sent to the peer. Children follow it; the parent checks it."""
+        """Returns the HLC timestamp to send to the peer. Children follow this clock, and the parent checks it."""
         now_ms = self._replica.steady_clock.shown_ms() if self.is_child else wall_ms()
         return self._journal.clock.read(now_ms)
 
@@ -466,10 +469,10 @@ class SessionDriver:
 
 
 def monotonic_ms() -> int:
-    """Returns the time that sessions use: a jump of the wall clock must not end them."""
+    """Returns monotonic time in milliseconds. Sessions use it so that wall clock jumps cannot time them out."""
     return time.monotonic_ns() // 1_000_000
 
 
 def wall_ms() -> int:
-    """Returns the time of our clock, in milliseconds since the epoch."""
+    """Returns the local wall clock time in Unix milliseconds."""
     return time.time_ns() // 1_000_000

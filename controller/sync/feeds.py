@@ -1,6 +1,7 @@
-"""Where sessions, bundles and the copying between replicas meet the feeds of advisories (decision 166).
+"""Connects advisory feeds to sync sessions, bundles and replication between replicas.
 
-A stamp is a short hash that changes with the feeds. Peers tell their stamps, so nobody asks while there is no feed.
+A stamp is a short hash that changes whenever the feeds change. Peers announce their stamps, so no polling is needed
+when there are no feeds.
 """
 
 from __future__ import annotations
@@ -16,25 +17,32 @@ from souverix.internal.v1 import feeds_pb2, sync_pb2
 
 
 class BundledFeeds(Protocol):
-    """What bundles need of the feature. The methods raise `OSError` and `PayloadError`."""
+    """The advisory feed operations that bundles use. All methods can raise `OSError` and `PayloadError`."""
 
     async def wanted(self) -> feeds_pb2.WantedFeeds:
-        """Returns what a bundle for the parent asks for."""
+        """Returns the feed request to include in a bundle for the parent."""
 
     def heard(self, child: str, wanted: feeds_pb2.WantedFeeds) -> None:
-        """Takes what the newest bundle of a child asks for."""
+        """Records the feed request from a child's newest bundle."""
 
     async def packs_for(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
     ) -> list[str]:
-        """Returns the digests of the packs for a child's bundle that has some SBOMs."""
+        """Prepares the advisory packs for a child's bundle, and returns their payload digests.
+
+        Args:
+            child: The child's controller ID.
+            domain: The child's domain.
+            sboms: The SBOMs in the bundle, whose packages the packs must also cover.
+            full: Whether to include advisories that the child already has.
+        """
 
     async def merge(self, digest: str) -> None:
-        """Merges a pack of the parent, which is among the payloads."""
+        """Merges an advisory pack from the parent. The pack must already be in the payload store."""
 
 
 class ReplicaStamp(NamedTuple):
-    """What another replica has said last, and when, in monotonic seconds."""
+    """Another replica's latest feed stamp, and the monotonic time at which it was received."""
 
     address: str
     stamp: bytes
@@ -42,17 +50,17 @@ class ReplicaStamp(NamedTuple):
 
 
 class FeedExchange:
-    """The stamps of one replica and of its peers. An empty stamp stands for no feeds."""
+    """Tracks the feed stamps of this replica and its peers. An empty stamp means that there are no feeds."""
 
     def __init__(self, children: Mapping[str, SessionDriver]) -> None:
-        #: None without the feature.
+        #: None if the advisories feature is not installed.
         self.bundled: BundledFeeds | None = None
-        #: Equal at replicas that have the same imports.
+        #: Identical on all replicas that have imported the same feeds.
         self.own_stamp = b""
         self.parent_stamp = b""
-        #: How often the parent has told its stamp.
+        #: The number of stamp announcements received from the parent.
         self.parent_notices = 0
-        #: The other replicas, by id.
+        #: The other replicas' stamps, keyed by replica ID.
         self.replicas: dict[str, ReplicaStamp] = {}
         #: Set once this replica or a peer has a feed.
         self.in_use = asyncio.Event()
@@ -60,35 +68,35 @@ class FeedExchange:
         self._announced = b""
 
     def announce(self, stamp: bytes) -> None:
-        """Tells the children a stamp, now and when they connect."""
+        """Announces a stamp to all connected children, and to children that connect later."""
         if stamp != self._announced:
             self._announced = stamp
             for child in list(self._children.values()):
                 self.live(child)
 
     def live(self, child: SessionDriver) -> None:
-        """Tells a child the stamp, if there is one."""
+        """Sends the current stamp, if any, to a child."""
         if self._announced:
             child.send(sync_pb2.Frame(feeds=feeds_pb2.FeedNotice(stamp=self._announced)))
 
     def on_notice(self, driver: SessionDriver, notice: feeds_pb2.FeedNotice) -> None:
-        """Takes the stamp of the parent. That of a child is ignored."""
+        """Records a stamp announced by the parent. Announcements from children are ignored."""
         if not driver.is_child:
             self.parent_stamp = notice.stamp
             self.parent_notices += 1
             self.in_use.set()
 
     def expect(self, addresses: Mapping[str, str]) -> None:
-        """Sets the other replicas. A new one counts as if it had just answered."""
-        new = ReplicaStamp("", b"", time.monotonic())
+        """Updates the set of other replicas. A new replica is treated as if it had just responded."""
+        initial_stamp = ReplicaStamp("", b"", time.monotonic())
         self.replicas = {
-            replica: self.replicas.get(replica, new)._replace(address=address)
+            replica: self.replicas.get(replica, initial_stamp)._replace(address=address)
             for replica, address in addresses.items()
         }
 
     def heard(self, replica: str, stamp: bytes) -> None:
-        """Takes the stamp of another replica."""
-        if (known := self.replicas.get(replica)) is not None:
-            self.replicas[replica] = ReplicaStamp(known.address, stamp, time.monotonic())
+        """Records another replica's stamp."""
+        if (previous := self.replicas.get(replica)) is not None:
+            self.replicas[replica] = ReplicaStamp(previous.address, stamp, time.monotonic())
         if stamp:
             self.in_use.set()

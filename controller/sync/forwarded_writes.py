@@ -1,6 +1,6 @@
-"""Forwards writes to the controller that must make them, for this controller's clients and for its peers.
+"""Routes writes from clients and peers over sync sessions to the controller that must execute them.
 
-A write that belongs to another controller is never executed here in its place.
+This module never falls back to executing another controller's write locally.
 """
 
 from __future__ import annotations
@@ -22,22 +22,20 @@ from souverix.telemetry.context import current, parse
 from souverix.trust.principals import is_member, is_principal
 from souverix.trust.tokens import MAX_GROUPS
 
-#: Maximum number of hops of a forwarded write. No known tree of authority is deeper, and a loop must end.
+#: Hop limit for a forwarded write. It exceeds the depth of any realistic domain tree, and terminates routing loops.
 MAX_HOPS = 8
 
-#: Maximum number of forwarded writes in progress, from this controller's clients and its peers. It limits memory, and
-#: is larger than the number of clients of a controller.
+#: Maximum number of concurrent forwarded writes. It bounds memory use, and exceeds the expected number of clients.
 MAX_FORWARDS = 4096
 
-#: Maximum size of the request or response of a forwarded write: the largest message on the link, minus its envelope.
+#: Maximum size of a forwarded request or response: the link's message size limit minus the envelope.
 MAX_FORWARD_BYTES = 3 * 1024 * 1024 + 512 * 1024
 
-#: Maximum length of a method's name and of a domain's id in messages about refused writes.
+#: Untrusted method names and domain IDs are truncated to these lengths in errors and audit entries.
 MAX_METHOD_LENGTH = 128
 MAX_ID_LENGTH = 63
 
-#: Time in seconds to wait for the outcome of a forwarded write when the caller set no deadline, beyond the time
-#: that the link needs.
+#: Timeout for a forwarded write if the caller set no deadline. The link's transfer time is added to it.
 FORWARD_TIMEOUT_S = 10.0
 
 
@@ -45,18 +43,18 @@ class LocalExecutor(Protocol):
     """Executes a forwarded write on this controller."""
 
     async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
-        """Returns the serialised response. Raises what the method's handler raises."""
+        """Calls the handler for `method` and returns its serialised response. Handler errors propagate."""
 
     async def note_refusal(
         self, method: str, caller: Caller, error: ServiceError | AccessDenied
     ) -> None:
-        """Records in the audit log that a peer's write or request for data was refused."""
+        """Records in the audit log that a peer's write or data request was denied."""
 
 
-class Forwards:
-    """The forwarded writes of one replica.
+class WriteForwarder:
+    """Sends and serves the forwarded writes of one replica.
 
-    `next_hop` returns the session through which a controller is reached, or None.
+    `next_hop` returns the session that leads to a given controller, or None if there is no route.
     """
 
     def __init__(
@@ -70,61 +68,68 @@ class Forwards:
         self._next_hop = next_hop
         self._waiting: dict[int, tuple[SessionDriver, asyncio.Future[sync_pb2.ForwardReply]]] = {}
         self._next_number = 0
-        #: Number of writes from peers that are executed here or forwarded, by the session on which they arrived.
+        #: The number of peer writes currently being executed or relayed, by incoming session.
         self._serving: Counter[SessionDriver] = Counter()
 
     def is_busy(self, driver: SessionDriver) -> bool:
-        """Returns whether writes of either side are in progress on a session."""
+        """Returns whether a session has forwarded writes in flight in either direction."""
         return self._serving[driver] > 0 or any(
             session is driver for session, _ in self._waiting.values()
         )
 
     def ended(self, driver: SessionDriver) -> None:
-        """Handles the end of a session: writes that wait for an answer on it have an unknown outcome."""
-        for number, (session, future) in list(self._waiting.items()):
+        """Fails all writes that are awaiting a response on a closed session with OUTCOME_UNKNOWN."""
+        for forward_id, (session, future) in list(self._waiting.items()):
             if session is driver and not future.done():
-                future.set_exception(_outcome_unknown(driver.session.peer))
-                del self._waiting[number]
+                future.set_exception(_outcome_unknown_error(driver.session.peer))
+                del self._waiting[forward_id]
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards a write to another controller, and returns the serialised response.
 
-        Raises `ForwardedStatus` with the other controller's status, `NoRoute` if any link on the path is down, and
-        `ServiceError` if the write could not be sent or its outcome is unknown. The write is never executed here
-        instead.
+        Args:
+            controller: The ID of the controller that should execute the write.
+            method: The full gRPC method name.
+            request: The serialised request.
+            caller: The original caller's identity and deadline, and the hops so far.
+
+        Raises:
+            ForwardedStatus: If the remote controller returned an error.
+            NoRoute: If a link on the path is down.
+            ServiceError: If the write could not be sent, or its outcome is unknown.
         """
         own_controller = self._replica.config.controller.id
         driver = self._next_hop(controller)
         if driver is None:
             raise NoRoute(controller, own_controller)
         if len(self._waiting) >= MAX_FORWARDS:
-            raise _overloaded()
+            raise _overloaded_error()
         if len(caller.via) >= MAX_HOPS or own_controller in caller.via:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "FORWARD_LOOP",
-                f"the write was passed on by {', '.join(caller.via)} and did not reach {controller}; the controllers "
-                "disagree about the tree of authority",
+                f"forwarding loop: the write passed through {', '.join(caller.via)} without reaching "
+                f"{controller}; these controllers disagree about the domain tree",
             )
         if len(request) > MAX_FORWARD_BYTES:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "TOO_LARGE",
-                f"the write is {controller}'s to make, and {len(request)} bytes are too many to pass on (at most "
-                f"{MAX_FORWARD_BYTES}); split it, or ask {controller} itself",
+                f"the request is too large to forward to {controller} ({len(request)} bytes, limit "
+                f"{MAX_FORWARD_BYTES}); split it, or send it directly to {controller}",
                 {"master_of_record": controller},
             )
         timeout_s = caller.remaining_s
         if timeout_s is None:
             timeout_s = driver.allow_s(FORWARD_TIMEOUT_S, len(request))
         self._next_number += 1
-        number = self._next_number
+        forward_id = self._next_number
         future: asyncio.Future[sync_pb2.ForwardReply] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = (driver, future)
+        self._waiting[forward_id] = (driver, future)
         driver.send(
             sync_pb2.Frame(
                 forward=sync_pb2.Forward(
-                    id=number,
+                    id=forward_id,
                     to_controller=controller,
                     method=method,
                     request=request,
@@ -142,9 +147,9 @@ class Forwards:
         try:
             reply = await asyncio.wait_for(future, timeout_s)
         except TimeoutError as error:
-            raise _outcome_unknown(controller) from error
+            raise _outcome_unknown_error(controller) from error
         finally:
-            self._waiting.pop(number, None)
+            self._waiting.pop(forward_id, None)
         if reply.unroutable_at:
             raise NoRoute(controller, reply.unroutable_at)
         if reply.status_code != 0:
@@ -152,7 +157,7 @@ class Forwards:
         return reply.response
 
     async def serve(self, driver: SessionDriver, forward: sync_pb2.Forward) -> None:
-        """Executes a peer's write here or forwards it, and sends the answer to the peer."""
+        """Executes or relays a write received from a peer, and sends the reply."""
         caller = Caller(
             forward.principal,
             f"controller:{driver.session.peer}",
@@ -166,10 +171,11 @@ class Forwards:
         parent = parse(forward.traceparent)
         with self._replica.telemetry.span("sync.forward", kind="SERVER", parent=parent):
             reply = await self._reply(driver, forward, caller)
-        # Who has written expects to read it. The events of a write that was passed on come after its reply.
-        further = self._next_hop(forward.to_controller)
-        is_own = forward.to_controller == self._replica.config.controller.id
-        driver.flush(0.0 if is_own or further is None else further.allow_s(FORWARD_TIMEOUT_S))
+        # Flush so that the client can read its own write. The events of a relayed write arrive after its reply, so
+        # batching must stay suspended for a while.
+        next_hop = self._next_hop(forward.to_controller)
+        is_local = forward.to_controller == self._replica.config.controller.id
+        driver.flush(0.0 if is_local or next_hop is None else next_hop.allow_s(FORWARD_TIMEOUT_S))
         driver.send(sync_pb2.Frame(forward_reply=reply))
 
     async def _reply(
@@ -185,8 +191,9 @@ class Forwards:
                     raise ServiceError(
                         grpc.StatusCode.RESOURCE_EXHAUSTED,
                         "RESPONSE_TOO_LARGE",
-                        f"{forward.method} was executed by {forward.to_controller}, and its response of "
-                        f"{len(response)} bytes is too large to pass on; read what was written",
+                        f"{forward.method} was executed by {forward.to_controller}, but its response "
+                        f"is too large to forward ({len(response)} bytes); read the resource to see "
+                        "the result",
                     )
                 reply.response = response
             else:
@@ -205,8 +212,10 @@ class Forwards:
     async def _forward_further(
         self, forward: sync_pb2.Forward, caller: Caller, reply: sync_pb2.ForwardReply
     ) -> bytes:
-        """Forwards a peer's write to the next controller. The reply has a separate field for a missing path, because a
-        status may also come from a master that had begun to execute the write.
+        """Relays a peer's write to the next hop.
+
+        A routing failure is reported in a dedicated reply field, because a status code alone could also come from a
+        master-of-record that has started to execute the write.
         """
         try:
             return await self.forward(
@@ -219,26 +228,26 @@ class Forwards:
     async def _check(
         self, driver: SessionDriver, forward: sync_pb2.Forward, caller: Caller
     ) -> None:
-        """Raises `ServiceError` if too many writes are in progress, or if the peer makes a claim that it may not make.
-        The second case is audited, because the peer is faulty or not what it claims to be.
+        """Raises `ServiceError` if too many writes are in flight, or if the peer's identity claims are invalid.
+
+        Invalid claims are audited, because they indicate a faulty or compromised peer.
         """
         if self._serving.total() > MAX_FORWARDS:
-            raise _overloaded()
-        refusal = self._invalid_claim(driver, forward)
-        if refusal is not None:
-            # Audit the peer, not the user that it claims: the claim is not trusted.
+            raise _overloaded_error()
+        error = self._invalid_claim(driver, forward)
+        if error is not None:
+            # Attribute the audit entry to the peer, because the claimed user is not trusted.
             peer = Caller(caller.source, caller.source)
-            await self._local.note_refusal(forward.method[:MAX_METHOD_LENGTH], peer, refusal)
-            raise refusal
+            await self._local.note_refusal(forward.method[:MAX_METHOD_LENGTH], peer, error)
+            raise error
 
     def _invalid_claim(
         self, driver: SessionDriver, forward: sync_pb2.Forward
     ) -> ServiceError | None:
-        """Returns the error for an unacceptable claim of a peer about a write, or None. These claims decide what may be
-        written.
+        """Validates the principal and route that a peer claims for a write. Returns an error, or None if valid.
 
-        A child may speak for itself and for the controllers below it. It may name only users who were authenticated by
-        the domain of the first controller on the path, or by a domain below that one.
+        Authorization depends on these claims. A child may forward writes only for itself and its descendants, and only
+        for users who were authenticated within the subtree of the first controller on the route.
         """
         table = self._replica.state.authority
         peer, peer_domain = driver.session.peer, driver.session.peer_domain
@@ -246,22 +255,24 @@ class Forwards:
             return ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "PRINCIPAL_MALFORMED",
-                f"{peer} passed on a write of somebody whose name, or whose groups, are none",
+                f"{peer} forwarded a write with an invalid principal or group list",
             )
-        served = [table.domain_served_by(controller) for controller in forward.via]
+        route_domains = [table.domain_served_by(controller) for controller in forward.via]
         is_valid = 0 < len(forward.via) <= MAX_HOPS and forward.via[-1] == peer
         if driver.is_child:
             is_valid = is_valid and all(
-                d is not None and table.is_within(d, peer_domain) for d in served
+                domain is not None and table.is_within(domain, peer_domain)
+                for domain in route_domains
             )
         if not is_valid:
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "FORWARD_UNAUTHORIZED",
-                f"{peer} passed on a write as coming by way of {', '.join(forward.via) or 'nobody'}; it may speak for "
-                "itself and the controllers below it",
+                f"{peer} forwarded a write with an invalid route "
+                f"({', '.join(forward.via) or 'empty'}); a controller may forward writes only for "
+                "itself and its descendants",
             )
-        issuer, first_hop = forward.issued_by, served[0] or ""
+        issuer, first_hop = forward.issued_by, route_domains[0] or ""
         is_unauthenticated = not issuer and self._replica.config.tls is not None
         if driver.is_child and (
             is_unauthenticated or (issuer and not table.is_within(issuer, first_hop))
@@ -270,21 +281,21 @@ class Forwards:
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "FORWARD_UNAUTHORIZED",
-                f"{forward.via[0]} passed on a write of {forward.principal}, for whom {issuer_name} "
-                f"vouches; upwards it may speak for people of {first_hop} and below: call the controller that is "
-                "above it itself",
+                f"{forward.via[0]} forwarded a write for {forward.principal}, who was authenticated "
+                f"by {issuer_name}, but it may forward writes upstream only for users of {first_hop} "
+                "and its descendants; send the request directly to the upstream controller",
             )
         return None
 
     def answered(self, driver: SessionDriver, reply: sync_pb2.ForwardReply) -> None:
-        """Handles a peer's answer. An answer from a peer that was not asked is ignored."""
-        waiting = self._waiting.get(reply.id)
-        if waiting is not None and waiting[0] is driver and not waiting[1].done():
-            waiting[1].set_result(reply)
+        """Completes a pending write with a peer's reply. Unsolicited replies are ignored."""
+        pending = self._waiting.get(reply.id)
+        if pending is not None and pending[0] is driver and not pending[1].done():
+            pending[1].set_result(reply)
 
 
 def _has_valid_names(forward: sync_pb2.Forward) -> bool:
-    """Returns whether the names of the principal and its groups are well-formed. They go into the audit log."""
+    """Returns whether the principal and group names are well-formed, and therefore safe to write to the audit log."""
     return (
         is_principal(forward.principal)
         and len(forward.groups) <= MAX_GROUPS
@@ -292,20 +303,21 @@ def _has_valid_names(forward: sync_pb2.Forward) -> bool:
     )
 
 
-def _overloaded() -> ServiceError:
+def _overloaded_error() -> ServiceError:
     return ServiceError(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         "OVERLOADED",
-        f"{MAX_FORWARDS} forwarded writes are in progress already; nothing was changed, retry later",
+        f"too many concurrent forwarded writes (limit {MAX_FORWARDS}); nothing was changed, retry later",
         retry_after_ms=1000,
     )
 
 
-def _outcome_unknown(controller: str) -> ServiceError:
+def _outcome_unknown_error(controller: str) -> ServiceError:
     return ServiceError(
         grpc.StatusCode.UNAVAILABLE,
         "OUTCOME_UNKNOWN",
-        f"the write was sent to {controller} and no answer came; repeat it with the same request_id",
+        f"the write was forwarded to {controller}, but no response was received; retry with the same "
+        "request_id",
         {"master_of_record": controller},
         retry_after_ms=1000,
     )

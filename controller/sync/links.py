@@ -1,5 +1,7 @@
-"""All open sync sessions of a replica. Passes acknowledgements down to the children, and hands forwarded writes and
-chunks to `forwarded_writes`, `blobs` and `sboms`.
+"""The registry of a replica's sync sessions.
+
+It propagates acknowledgements to children, dispatches frames for forwarded writes, blobs and SBOMs, and reports the
+status of each peer.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ from controller.sync.content.blobs import BlobExchange
 from controller.sync.content.sboms import SbomExchange
 from controller.sync.driver import TICK_S, SessionDriver, monotonic_ms, wall_ms
 from controller.sync.feeds import FeedExchange
-from controller.sync.forwarded_writes import Forwards, LocalExecutor
+from controller.sync.forwarded_writes import LocalExecutor, WriteForwarder
 from controller.sync.parent_addresses import ParentAddresses
 from controller.sync.peer_view import PeerView
 from controller.sync.pending_grants import PendingGrants
-from controller.sync.schedules import Schedules
+from controller.sync.schedules import SyncSchedules
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Wait
 from federation.sync.link.transport import PeerPath
@@ -42,19 +44,17 @@ from souverix.v1.tunnel_pb2 import TunnelRequest
 
 _log = logging.getLogger(__name__)
 
-#: Interval in seconds at which an operator's sync request tries an unreachable parent again. It is short, because a
-#: person waits.
+#: Reconnect interval during a manually requested sync. It is short because a user is waiting.
 REDIAL_INTERVAL_S = 2.0
 
-#: Interval in seconds at which an operator's sync request reports its progress.
-PROGRESS_S = 0.1
+#: Interval between progress updates during a manually requested sync.
+PROGRESS_INTERVAL_S = 0.1
 
-#: Maximum time in seconds for which a peer keeps two sessions while it changes to a new certificate: as long as a write
-#: may take.
+#: How long the old session may stay open after a peer switches certificates. It matches the forwarded write timeout.
 DRAIN_TIMEOUT_S = 10.0
 
-#: Interval in seconds between two checks whether the earlier session is still in use, beyond the round trip.
-QUIET_S = 1.0
+#: Interval between checks of whether the old session has drained, in addition to the round-trip time.
+DRAIN_POLL_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class _PeerHistory:
 
 
 class Links:
-    """All sessions of one replica: at most one to the parent, at most one to each child."""
+    """A replica's active sync sessions: at most one with the parent, and at most one per child."""
 
     # Set by `attach`.
     budgets: ChildBudgets
@@ -76,31 +76,32 @@ class Links:
     _replica: Replica
     _local: LocalExecutor
     _blob_exchange: BlobExchange
-    _forwards: Forwards
+    _forwards: WriteForwarder
 
     def __init__(self) -> None:
         self.parent: SessionDriver | None = None
         self.children: dict[str, SessionDriver] = {}
         self.feeds = FeedExchange(self.children)
-        #: Called on the leader when a sync session has started, caught up or ended. A short outage causes no commit.
+        #: Called on the leader when a sync session starts, catches up or closes. These callbacks are needed because a
+        #: short outage does not produce a commit.
         self.session_listeners: list[Callable[[], None]] = []
         self._history: dict[str, _PeerHistory] = {}
-        #: By peer, the last session that exchanged events. Even after its end, it knows what the peer acknowledged.
+        #: Each peer's most recent established session, retained after it closes for its acknowledged positions.
         self._last_session: dict[str, Session] = {}
-        #: By peer, when such a session received its last frame before it ended, in monotonic seconds.
+        #: The monotonic time of the last frame in each peer's most recent closed session.
         self._heard_s: dict[str, float] = {}
-        #: By peer, the periods in which earlier sessions had delivered everything.
+        #: Each peer's in-sync periods from previous sessions.
         self._in_sync_periods: dict[str, list[InSyncPeriod]] = {}
-        self.schedules = Schedules()
+        self.schedules = SyncSchedules()
         self._advertised: ReplicaAddresses | None = None
         self._paths: dict[str, PeerPath] = {}
-        #: Asks the dialer to open a session now. The dialer sets this function.
+        #: Requests an immediate connection to the parent. Set by the dialer.
         self.dial_now: Callable[[], None] = lambda: None
-        #: Takes a peer's request for a tunnel. The feature sets this function.
+        #: Handles a tunnel request from a peer. Set by the tunnels feature.
         self.on_tunnel: Callable[[SessionDriver, TunnelRequest], None] = lambda *_: None
 
     def attach(self, replica: Replica, blobs: BlobStore, local: LocalExecutor) -> None:
-        """Connects the links to their replica. It is a step of its own, because each of the two needs the other."""
+        """Completes initialization. This is a separate step because the replica and its links refer to each other."""
         self._replica = replica
         self.budgets = ChildBudgets(replica)
         self.grants = PendingGrants(replica)
@@ -108,22 +109,22 @@ class Links:
         self._local = local
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.note_refusal)
         self.sboms = SbomExchange(replica, blobs, self.budgets, self.note_refusal)
-        self._forwards = Forwards(replica, local, self._next_hop)
+        self._forwards = WriteForwarder(replica, local, self._next_hop)
 
     # Sessions.
 
     def path_of(self, controller: str) -> PeerPath:
-        """Returns what the sessions with a peer have measured, and left incomplete."""
+        """Returns a peer's link measurements and partial transfers, which are preserved across sessions."""
         return self._paths.setdefault(controller, PeerPath())
 
     def advertise(self, addresses: ReplicaAddresses) -> None:
-        """Tells the children, now and when they connect, where the replicas are reached."""
+        """Sends this controller's replica addresses to all connected children, and to children that connect later."""
         self._advertised = addresses
         for child in list(self.children.values()):
             child.advertise(addresses)
 
     def opened(self, driver: SessionDriver, role: PeerRole) -> None:
-        """Registers a session. An earlier one with the parent stays in use until this one exchanges events."""
+        """Registers a new session. An existing parent session stays active until the new one is established."""
         has_parent_session = self.parent is not None and self.parent.session.phase is Phase.SYNCING
         if role is PeerRole.PARENT and not has_parent_session:
             self.parent = driver
@@ -131,7 +132,7 @@ class Links:
     def ended(
         self, driver: SessionDriver, message: str, next_attempt_ms: int | None = None
     ) -> None:
-        """Removes a session. Writes that wait for an answer on it have an unknown outcome."""
+        """Unregisters a closed session. Forwarded writes that were pending on it fail with an unknown outcome."""
         if self.parent is driver:
             self.parent = None
         for controller, child in list(self.children.items()):
@@ -144,17 +145,17 @@ class Links:
         if self.schedules.ended(self._replica, driver):
             message = ""
             if period is not None:
-                # The visit was short, but the child has watched its own links since it became leader.
-                watched_s = driver.session.peer_hello.leader_for_ms / 1000
-                period = period._replace(since_s=min(period.since_s, period.until_s - watched_s))
+                # The session was brief, but the child's data covers the whole time since it became the leader.
+                leader_for_s = driver.session.peer_hello.leader_for_ms / 1000
+                period = period._replace(since_s=min(period.since_s, period.until_s - leader_for_s))
         if period is not None:
             self._in_sync_periods[peer] = append_period(self._in_sync_periods.get(peer, ()), period)
         if peer:
-            earlier = self._history.get(peer, _PeerHistory())
+            history = self._history.get(peer, _PeerHistory())
             self._history[peer] = _PeerHistory(
-                driver.last_seen_ms or earlier.last_seen_ms,
+                driver.last_seen_ms or history.last_seen_ms,
                 message,
-                driver.last_in_sync_wall_ms or earlier.last_in_sync_ms,
+                driver.last_in_sync_wall_ms or history.last_in_sync_ms,
                 next_attempt_ms,
             )
         self._blob_exchange.ended(driver)
@@ -163,15 +164,15 @@ class Links:
 
     def attempt_failed(self, controller: str, message: str, next_attempt_ms: int) -> None:
         """Records that the parent could not be reached."""
-        earlier = self._history.get(controller, _PeerHistory())
+        history = self._history.get(controller, _PeerHistory())
         self._history[controller] = _PeerHistory(
-            earlier.last_seen_ms, message, earlier.last_in_sync_ms, next_attempt_ms
+            history.last_seen_ms, message, history.last_in_sync_ms, next_attempt_ms
         )
 
     # Called by sessions.
 
     def live(self, driver: SessionDriver) -> None:
-        """Registers a session that now exchanges events. Tells a child what is durable at higher levels."""
+        """Activates an established session. A child is also sent all upstream acknowledgements."""
         self._last_session[driver.session.peer] = driver.session
         self._blob_exchange.live(driver)
         self.sboms.live(driver)
@@ -181,39 +182,46 @@ class Links:
                 driver.inherit_in_sync_period(self.parent)
             self.parent = driver
             return
-        earlier = self.children.get(driver.session.peer)
-        if earlier is not None and earlier is not driver:
-            self._replace(earlier, driver)
+        previous_driver = self.children.get(driver.session.peer)
+        if previous_driver is not None and previous_driver is not driver:
+            self._replace(previous_driver, driver)
         self.children[driver.session.peer] = driver
         driver.advertise(self._advertised)
         self.feeds.live(driver)
         for domain, positions in self._replica.durability.vectors().items():
             driver.durable_above(domain, positions)
 
-    def _replace(self, earlier: SessionDriver, driver: SessionDriver) -> None:
-        """Ends a child's earlier session at once, unless the child only changed to a new certificate. In that case, the
-        child ends the earlier session itself, when no write is in progress on it.
+    def _replace(self, previous_driver: SessionDriver, driver: SessionDriver) -> None:
+        """Closes a child's previous session.
+
+        If the child is only switching certificates, the previous session gets a grace period, so that the child can
+        drain its forwarded writes and close the session itself.
         """
-        reason, message = sync_pb2.GOODBYE_REASON_REPLACED, "a newer session of this peer took over"
-        if earlier.certificate == driver.certificate:
-            earlier.close(reason, message)
+        reason, message = (
+            sync_pb2.GOODBYE_REASON_REPLACED,
+            "replaced by a newer session from the same peer",
+        )
+        if previous_driver.certificate == driver.certificate:
+            previous_driver.close(reason, message)
         else:
-            driver.inherit_in_sync_period(earlier)
+            driver.inherit_in_sync_period(previous_driver)
             loop = asyncio.get_running_loop()
-            loop.call_later(earlier.allow_s(DRAIN_TIMEOUT_S), earlier.close, reason, message)
+            loop.call_later(
+                previous_driver.allow_s(DRAIN_TIMEOUT_S), previous_driver.close, reason, message
+            )
 
     async def wait_until_drained(self, driver: SessionDriver) -> None:
-        """Returns when a replaced session is no longer in use, or after a limited time."""
-        for _ in range(int(DRAIN_TIMEOUT_S / QUIET_S)):
+        """Waits, with a timeout, until a replaced session has no forwarded writes in flight."""
+        for _ in range(int(DRAIN_TIMEOUT_S / DRAIN_POLL_INTERVAL_S)):
             # Frames that the other side sent before it learned of the new session may still arrive.
-            await asyncio.sleep(driver.allow_s(QUIET_S))
+            await asyncio.sleep(driver.allow_s(DRAIN_POLL_INTERVAL_S))
             if not self._forwards.is_busy(driver):
                 return
 
     def acknowledged(
         self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
     ) -> None:
-        """Records an acknowledgement from the parent, and passes it on to the children."""
+        """Records an acknowledgement from the parent, and forwards it to the children."""
         if driver is not self.parent:
             return
         spawn(self._propagate_acknowledgement(domain, positions), on_failure=None)
@@ -221,13 +229,13 @@ class Links:
     async def _propagate_acknowledgement(
         self, domain: str, positions: Mapping[StreamId, int]
     ) -> None:
-        """Records and passes on an acknowledgement. A child that connects meanwhile gets all of them from `live`."""
+        """Records and forwards an acknowledgement. Children that connect later receive it when their session starts."""
         await self._replica.durability.advance(domain, positions)
         for child in list(self.children.values()):
             child.durable_above(domain, positions)
 
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
-        """Handles frames that are not part of syncing."""
+        """Dispatches frames that are not part of event replication."""
         kind = frame.WhichOneof("kind")
         exchange = self.sboms if frame.want_chunks.sbom or frame.chunk.sbom else self._blob_exchange
         if kind == "forward":
@@ -244,34 +252,38 @@ class Links:
             self.on_tunnel(driver, frame.tunnel)
 
     async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
-        """Records in the audit log that a peer did not get what it requested with a frame, such as "WantChunks"."""
+        """Records in the audit log that a peer's request was denied. `frame` is its type, such as "WantChunks"."""
         session = driver.session
         caller = Caller(f"controller:{session.peer}", driver.address, issued_by=session.peer_domain)
         await self._local.note_refusal(f"souverix.internal.v1.SyncService/{frame}", caller, error)
 
     def arriving(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
-        """Requests the blobs that arriving observations name."""
+        """Requests the blobs that incoming events reference."""
         self._blob_exchange.arriving(driver, runs)
 
     # Views.
 
     def syncing(self) -> dict[str, SessionDriver]:
-        """Returns the sessions that exchange events now, by the id of the peer."""
+        """Returns the established sessions, keyed by peer ID."""
         drivers = [*self.children.values(), *([self.parent] if self.parent is not None else [])]
-        return {d.session.peer: d for d in drivers if d.session.phase is Phase.SYNCING}
+        return {
+            driver.session.peer: driver
+            for driver in drivers
+            if driver.session.phase is Phase.SYNCING
+        }
 
     def parent_clock_ms(self) -> int | None:
-        """Returns the parent's time in milliseconds since the epoch; None if it is not linked."""
+        """Returns the parent's clock in Unix milliseconds, or None if the parent is disconnected."""
         return self.parent.peer_clock_ms if self.parent is not None else None
 
     def parent_has_returned_streams(self) -> bool | None:
-        """Returns whether the parent has returned this controller's streams; None if it is not linked."""
+        """Returns whether the parent has sent back this controller's own events, or None if it is disconnected."""
         if self._replica.config.parent is None:
             return True
         return self.parent.session.has_given_back if self.parent is not None else None
 
     def latest_clock_ms(self) -> int | None:
-        """Returns the latest time of our clock and those of linked peers, or None if no peer has sent its time."""
+        """Returns the maximum of the local and connected peers' clocks, or None if no peer has reported its time."""
         clocks_ms = [
             clock_ms
             for driver in self.syncing().values()
@@ -280,16 +292,14 @@ class Links:
         return max(wall_ms(), *clocks_ms) if clocks_ms else None
 
     def heard_s(self, controller: str) -> float | None:
-        """Returns when the last frame from a peer arrived, in a session that exchanges or exchanged events, in
-        monotonic seconds; None: never in this process.
-        """
+        """Returns the monotonic time of a peer's last frame in an established session, or None if there was none."""
         driver = self.syncing().get(controller)
         return driver.heard_s if driver is not None else self._heard_s.get(controller)
 
     def acknowledged_by(self, controller: str, incarnation: int) -> Mapping[StreamId, int]:
-        """Returns how far a peer acknowledged each stream in its last session with this process, if any.
+        """Returns the stream positions that a peer acknowledged in its most recent session with this process.
 
-        A session from before the peer's `incarnation` does not count: the peer has been restored since.
+        A session from before `incarnation` is ignored, because the peer has been restored since then.
         """
         session = self._last_session.get(controller)
         if session is None or session.peer_hello.incarnation < incarnation:
@@ -297,7 +307,7 @@ class Links:
         return session.acked
 
     def peers(self) -> list[PeerView]:
-        """Returns the parent, then the children sorted by id."""
+        """Returns the status of the parent, followed by the children sorted by ID."""
         config = self._replica.config
         views = []
         if config.parent is not None:
@@ -310,17 +320,15 @@ class Links:
                     ",".join(self.parent_addresses.current),
                 )
             )
-        known = child_controllers(config, self._replica.state)
-        for controller in sorted(known.keys() | self.children.keys()):
+        child_domains = child_controllers(config, self._replica.state)
+        for controller in sorted(child_domains.keys() | self.children.keys()):
             driver = self.children.get(controller)
-            domain = known.get(controller) or (driver.session.peer_domain if driver else "")
+            domain = child_domains.get(controller) or (driver.session.peer_domain if driver else "")
             views.append(self._view(controller, domain, PeerRole.CHILD, driver, ""))
         return views
 
     async def sync_now(self, timeout_s: float) -> AsyncGenerator[PeerView, None]:
-        """Opens a session with the parent, whatever the sync mode is. Yields the progress until both sides are in sync
-        or the time is over.
-        """
+        """Syncs with the parent regardless of the sync mode, yielding progress until in sync or timed out."""
         replica = self._replica
         if replica.config.parent is None:
             return
@@ -342,8 +350,9 @@ class Links:
             if driver is None and self._in_sync_ms(view.controller) != start_in_sync_ms:
                 return
             if driver is not None:
-                driver.stop_pacing(2 * PROGRESS_S)  # Else a busy link always has reports that wait.
-            await asyncio.sleep(PROGRESS_S)
+                # Otherwise, a busy link would always have batched reports and never be in sync.
+                driver.stop_pacing(2 * PROGRESS_INTERVAL_S)
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
 
     def _in_sync_ms(self, controller: str) -> int | None:
         return self._history.get(controller, _PeerHistory()).last_in_sync_ms
@@ -374,43 +383,44 @@ class Links:
         if role is PeerRole.CHILD:
             budget, now_ms = self.budgets.of(controller), monotonic_ms()
             uses, waits = budget.uses(now_ms), budget.waits(now_ms)
-            view = replace(view, uses=uses, waits=[_in_wall_time(wait) for wait in waits])
+            view = replace(view, uses=uses, waits=[_to_wall_time(wait) for wait in waits])
         elif driver is not None:
-            view = replace(view, waits=[_in_wall_time(wait) for wait in driver.session.waits])
+            view = replace(view, waits=[_to_wall_time(wait) for wait in driver.session.waits])
         if driver is None:
             due_in_s, error = (None, view.last_error)
             if not error:
                 due_in_s, error = self.schedules.status(controller)
-            return replace(view, last_error=error, next_sync_ms=_wall_ms_in(due_in_s))
+            return replace(view, last_error=error, next_sync_ms=_wall_ms_after(due_in_s))
         if driver.downstream is not None and view.debt is not None:
             view = replace(
-                view, next_sync_ms=_wall_ms_in(driver.downstream.due_in_s(view.debt.behind_ms))
+                view, next_sync_ms=_wall_ms_after(driver.downstream.due_in_s(view.debt.behind_ms))
             )
-        holds_changes = driver.downstream is not None and driver.downstream.has_frequency
-        is_new = view.debt is not None and view.debt.behind_ms <= 2 * TICK_S * 1000
-        own_ms = wall_ms()
-        clock_ms = driver.session.heartbeats.peer_clock_ms(monotonic_ms(), own_ms)
+        is_batching = driver.downstream is not None and driver.downstream.has_frequency
+        is_debt_recent = view.debt is not None and view.debt.behind_ms <= 2 * TICK_S * 1000
+        local_ms = wall_ms()
+        clock_ms = driver.session.heartbeats.peer_clock_ms(monotonic_ms(), local_ms)
         return replace(
             view,
             domain=driver.session.peer_domain or domain,
             phase=driver.session.phase,
             address=driver.address,
             last_seen_ms=driver.last_seen_ms or history.last_seen_ms,
-            skew_ms=clock_ms - own_ms if clock_ms is not None else None,
+            skew_ms=clock_ms - local_ms if clock_ms is not None else None,
             next_attempt_ms=None,
-            lacks_only_new_reports=is_new and not holds_changes and driver.is_idle,
+            lacks_only_new_reports=is_debt_recent and not is_batching and driver.is_idle,
             last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
         )
 
     # Forwarding (writes.Forwarder).
 
     def link_up(self, controller: str) -> bool:
-        """Returns whether the next hop towards a controller has a session now."""
+        """Returns whether there is an established session with the next hop towards `controller`."""
         return self._next_hop(controller) is not None
 
     def in_sync_since_s(self, controller: str) -> float | None:
-        """Returns since when the session with the next hop towards a controller has delivered its initial backlog, in
-        monotonic seconds; None if there is no such session.
+        """Returns the monotonic time at which the next hop towards `controller` finished sending its backlog.
+
+        Returns None if that peer is disconnected or still catching up.
         """
         driver = self._next_hop(controller)
         return (
@@ -420,15 +430,17 @@ class Links:
         )
 
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
-        """Returns the time up to which this process knows everything that the next hop towards a controller reports
-        within `report_delay_s` seconds. The time is in monotonic seconds; None: never in this process.
+        """Returns the monotonic time up to which the data from the next hop towards `controller` is complete.
+
+        `report_delay_s` is the longest that the peer takes to report a change. Returns None if the data has not been
+        complete at any time since this process started.
         """
         domain = self._replica.state.authority.domain_served_by(controller)
         periods = [
             period
-            for peer, earlier in self._in_sync_periods.items()
+            for peer, peer_periods in self._in_sync_periods.items()
             if self._leads_to(peer, domain)
-            for period in earlier
+            for period in peer_periods
         ]
         driver = self._next_hop(controller)
         if driver is not None and driver.in_sync_period is not None:
@@ -436,7 +448,7 @@ class Links:
         return known_until_s(periods, report_delay_s)
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
-        """Forwards a write to another controller (see `Forwards.forward`)."""
+        """Forwards the serialised `request` for `method` to `controller`. See `WriteForwarder.forward`."""
         return await self._forwards.forward(controller, method, request, caller)
 
     def _next_hop(self, controller: str) -> SessionDriver | None:
@@ -451,9 +463,9 @@ class Links:
         else:
             driver = next(
                 (
-                    d
-                    for d in self.children.values()
-                    if table.is_within(domain, d.session.peer_domain)
+                    child
+                    for child in self.children.values()
+                    if table.is_within(domain, child.session.peer_domain)
                 ),
                 None,
             )
@@ -465,18 +477,18 @@ class Links:
         table = replica.state.authority
         if domain is None:
             return False
-        is_below = table.is_within(domain, replica.config.controller.domain)
+        is_downstream = table.is_within(domain, replica.config.controller.domain)
         parent = replica.config.parent
         if parent is not None and peer == parent.controller:
-            return not is_below
-        served = table.domain_served_by(peer)
-        return is_below and served is not None and table.is_within(domain, served)
+            return not is_downstream
+        peer_domain = table.domain_served_by(peer)
+        return is_downstream and peer_domain is not None and table.is_within(domain, peer_domain)
 
 
-def _in_wall_time(wait: Wait) -> Wait:
-    """Returns a wait with its end in milliseconds since the epoch."""
+def _to_wall_time(wait: Wait) -> Wait:
+    """Converts the end time of `wait` from the monotonic clock to Unix milliseconds."""
     return wait._replace(until_ms=wait.until_ms - monotonic_ms() + wall_ms())
 
 
-def _wall_ms_in(seconds: float | None) -> int | None:
+def _wall_ms_after(seconds: float | None) -> int | None:
     return None if seconds is None else wall_ms() + int(seconds * 1000)

@@ -1,4 +1,4 @@
-"""Runs the core's searches that only read the event log."""
+"""Performs the log reads for the I/O-free search generators in the `federation` package."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 async def search_log(replica: Replica, search: Reading[T]) -> T:
-    """Feeds `search` the commits that it asks for, and returns its result. Raises `LogError`."""
+    """Runs `search`, supplying each commit that it requests, and returns its result. Raises `LogError`."""
     try:
         offset = next(search)
         while True:

@@ -1,6 +1,6 @@
-"""The addresses of the parent's replicas: those in the settings, and those that the parent has named.
+"""Tracks the configured and advertised addresses of the parent's replicas.
 
-The learned ones are a record beside the log, so that every replica has them, also after a restart.
+Advertised addresses are persisted in a metadata record, so they are shared by all replicas and survive restarts.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 
-RECORD = "parent-addresses"
+RECORD_NAME = "parent-addresses"
 
 
 class ParentAddresses:
-    """The addresses that one replica dials. The root has none."""
+    """The addresses used to connect to the parent. Empty for the root controller."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -38,38 +38,38 @@ class ParentAddresses:
         return [*self._configured, *self._learned]
 
     async def load(self) -> None:
-        """Reads what a leader has learned, unless an operator has edited the configured addresses since."""
+        """Loads the persisted addresses, discarding them if the configured addresses have changed since."""
         if self._changed.is_set():
             return
         try:
-            record = await self._replica.log.get_record(RECORD)
+            record = await self._replica.log.get_record(RECORD_NAME)
         except LogError:
-            return  # The addresses that were read last are the best that we have.
+            return  # Keep using the previously loaded addresses.
         stored = json.loads(record or "{}")
         if not self._changed.is_set():
             is_current = stored.get("configured") == self._configured
             self._learned = stored["learned"] if is_current else []
 
     def learn(self, advertised: ReplicaAddresses, route: Route) -> None:
-        """Takes the addresses that the parent at the end of `route` has named."""
+        """Updates the learned addresses from an advertisement that the parent sent over `route`."""
         direct = is_direct(route, self._learned, advertised.controllers)
         uses_tls = self._replica.credentials is not None
-        before = self._learned
+        previous = self._learned
         self._learned = learn(
             self._configured,
-            before,
+            previous,
             advertised.controllers,
             route,
             direct=direct,
             uses_tls=uses_tls,
         )
-        if self._learned != before:
+        if self._learned != previous:
             _log.info("learned the parent's addresses", extra={"addresses": self.current})
             self._changed.set()
 
     async def run(self, journal: Journal) -> None:
-        """Stores what is learned, until cancelled."""
-        record = DurableRecord(self._replica.log, journal, RECORD)
+        """Persists the learned addresses whenever they change, until cancelled."""
+        record = DurableRecord(self._replica.log, journal, RECORD_NAME)
         try:
             while True:
                 await self._changed.wait()

@@ -1,4 +1,4 @@
-"""What operators see of a peer."""
+"""The sync status of a peer, as shown to operators."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from federation.sync.settings import PeerRole
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """A peer as operators see it. Times are in milliseconds since the epoch; None: never, or not known."""
+    """A peer's sync status. Times are in Unix milliseconds, and None means never or unknown."""
 
     controller: str
     domain: str
@@ -26,11 +26,11 @@ class PeerView:
     last_error: str
     next_attempt_ms: int | None
     last_in_sync_ms: int | None
-    #: How much of its limits a child has used.
+    #: A child's usage of each rate limit.
     uses: Sequence[Use] = ()
-    #: What waits because a limit is used up: at the child, or here if the peer is the parent.
+    #: The data that is being throttled by a rate limit: the child's, or this controller's if the peer is the parent.
     waits: Sequence[Wait] = ()
-    #: When the next periodic sync is due, if the link is closed and on time; or when held changes are sent.
+    #: When the next periodic sync or downstream batch is due. None if nothing is scheduled or the sync is overdue.
     next_sync_ms: int | None = None
-    #: True if the peer lacks only reports that wait for the next tick.
+    #: True if the peer is missing only reports that are batched until the next tick.
     lacks_only_new_reports: bool = False

@@ -1,7 +1,7 @@
-"""Keeps the grants that unknown children have presented until an administrator decides (`federation.sync.grants`).
+"""Stores the grants presented by unknown children until an administrator admits them (`federation.sync.grants`).
 
-They are files instead of facts, because a fact in this controller's domain would reach the child's siblings. Losing a
-file does no harm: the child presents its grant again at every connection attempt, and in every bundle.
+Grants are stored as local files, because an event in this controller's domain would be replicated to the child's
+siblings. Losing a file is harmless: the child presents its grant on every connection attempt and in every bundle.
 """
 
 from __future__ import annotations
@@ -34,11 +34,13 @@ def admit_command(controller: str) -> str:
 def lost_children(replica: Replica) -> list[AuthorityRecord]:
     """Returns the children that joined after the backup according to other peers, with or without a pending grant."""
     own_domain = replica.config.controller.domain
-    return [each for each in replica.membership_copies.lost_members() if each.parent == own_domain]
+    return [
+        member for member in replica.membership_copies.lost_members() if member.parent == own_domain
+    ]
 
 
 class PendingGrants:
-    """The grants at one replica: at most one for each child that this controller has ever declared."""
+    """A replica's pending grants. There is at most one per child that this controller has ever declared."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -46,7 +48,7 @@ class PendingGrants:
         self._grants: dict[str, Grant] = {}
 
     async def load(self) -> None:
-        """Reads the stored grants, and deletes those that are no longer pending. Call it after the log's replay."""
+        """Loads the stored grants, and deletes any that are no longer pending. Call this after log replay."""
         for path in await asyncio.to_thread(list, self._directory.glob("*")):
             try:
                 grant = self.verify(
@@ -58,16 +60,20 @@ class PendingGrants:
                 self._grants[grant.controller] = grant
 
     def pending(self) -> dict[str, Grant]:
-        """Returns the grants that an administrator can admit now, by controller id."""
+        """Returns the grants that an administrator can currently admit, keyed by controller ID."""
         state = self._replica.state
-        return {name: g for name, g in self._grants.items() if not why_inadmissible(state, g)}
+        return {
+            name: grant
+            for name, grant in self._grants.items()
+            if not why_inadmissible(state, grant)
+        }
 
     def verify(self, signed: SignedGrant) -> Grant:
-        """Returns an untrusted grant if it is valid and could be admitted. Raises `GrantRejected`."""
+        """Verifies an untrusted grant and returns it. Raises `GrantRejected` if it is invalid or inadmissible."""
         state = self._replica.state
         grant = verify_grant(state, self._replica.config.controller.domain, signed)
-        if why := why_inadmissible(state, grant):
-            raise GrantRejected(why)
+        if reason := why_inadmissible(state, grant):
+            raise GrantRejected(reason)
         return grant
 
     async def add(self, grant: Grant) -> None:
@@ -76,13 +82,15 @@ class PendingGrants:
         A grant from the current incarnation reveals a rollback of the log. The replica then restarts, and this method
         raises `JournalClosed`.
         """
-        known = self._grants.get(grant.controller)
-        if known is None or _event_count(grant) > _event_count(known):
+        existing = self._grants.get(grant.controller)
+        if existing is None or _event_count(grant) > _event_count(existing):
             await asyncio.to_thread(self._store, grant)
             self._grants[grant.controller] = grant
             _log.warning("an unknown child presented a grant", extra={"peer": grant.controller})
-        if (lost := lost_incarnation(self._replica.state, grant)) >= self._replica.incarnation:
-            await self._replica.handle_log_rollback(lost, grant.controller)
+        if (
+            incarnation := lost_incarnation(self._replica.state, grant)
+        ) >= self._replica.incarnation:
+            await self._replica.handle_log_rollback(incarnation, grant.controller)
 
     def _store(self, grant: Grant) -> None:
         self._directory.mkdir(exist_ok=True)

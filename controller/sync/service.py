@@ -16,7 +16,7 @@ from controller.replica.children import child_controllers
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
-from controller.sync.downstream import Downstream
+from controller.sync.downstream import DownstreamBatcher
 from controller.sync.driver import GOODBYE_TIMEOUT_S, SessionDriver
 from controller.sync.links import Links
 from federation.sync.grants import GrantRejected
@@ -26,34 +26,34 @@ from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.tasks import spawn
 from souverix.trust.identity import Kind
 
-#: Maximum number of children that send a backlog at once, because verifying one fills a CPU. Others are told when to
-#: return.
+#: Maximum number of children that can send a backlog concurrently, since verifying one saturates a CPU core. Other
+#: children are told to retry later.
 MAX_REPLAYS = 4
 
-#: A smaller backlog is not counted: it is done before the next heartbeat.
-REPLAY_EVENTS = 10_000
+#: Smaller backlogs are exempt from the limit, because they finish before the next heartbeat.
+MIN_REPLAY_EVENTS = 10_000
 
-#: Range of the random delay, in milliseconds, after which refused children return. So they do not all return together.
+#: Range of the random retry delay for rejected children. The jitter prevents a thundering herd.
 RETRY_AFTER_MS = (2_000, 10_000)
 
-#: Maximum number of open sessions. It covers the children of a controller, and earlier sessions that have not ended
-#: yet. Beyond it, a child is told to return later.
+#: Maximum number of open sessions, including replaced sessions that are still closing. Additional children are told to
+#: retry later.
 MAX_SESSIONS = 1024
 
 
 class ReplayLimiter:
-    """Limits how many children send a backlog at once (see `federation.sync.session.ReplayLimit`).
+    """Limits how many children can send a backlog concurrently.
 
-    Each session has its own instance. A newer session of the same child takes over the place of the earlier one. The
-    end of the earlier session then frees nothing.
+    Each session has its own instance. A child's new session inherits the slot of its previous session, so closing the
+    previous session does not release the slot.
     """
 
     def __init__(self, replaying: dict[str, ReplayLimiter]) -> None:
         self._replaying = replaying
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
-        """Returns None if the child may continue, else the number of milliseconds after which it should try again."""
-        if backlog_events < REPLAY_EVENTS:
+        """Tries to acquire a slot. Returns None if the child can proceed, or else a retry delay in milliseconds."""
+        if backlog_events < MIN_REPLAY_EVENTS:
             return None
         if controller not in self._replaying and len(self._replaying) >= MAX_REPLAYS:
             return random.randint(*RETRY_AFTER_MS)  # noqa: S311 jitter
@@ -61,7 +61,7 @@ class ReplayLimiter:
         return None
 
     def replayed(self, controller: str) -> None:
-        """Frees the child's place, because its backlog is done or this session is over."""
+        """Releases the child's slot when its backlog is complete or this session closes."""
         if self._replaying.get(controller) is self:
             del self._replaying[controller]
 
@@ -84,20 +84,20 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         try:
             journal = self._replica.journal()
         except JournalClosed as error:
-            refusal = _goodbye(sync_pb2.GOODBYE_REASON_NOT_LEADER, str(error))
-            refusal.frame.goodbye.leader_address = await self._replica.leader_hint.address()
-            yield refusal
+            goodbye = _build_goodbye(sync_pb2.GOODBYE_REASON_NOT_LEADER, str(error))
+            goodbye.frame.goodbye.leader_address = await self._replica.leader_hint.address()
+            yield goodbye
             return
         if len(self._drivers) >= MAX_SESSIONS:
-            yield _goodbye(
+            yield _build_goodbye(
                 sync_pb2.GOODBYE_REASON_BUSY,
-                f"{MAX_SESSIONS} sessions are open already",
+                f"too many open sync sessions (limit {MAX_SESSIONS})",
                 random.randint(*RETRY_AFTER_MS),  # noqa: S311 jitter
             )
             return
         replay_limit = ReplayLimiter(self._replaying)
         config = self._replica.config
-        downstream = Downstream(config, child_controllers(config, self._replica.state))
+        downstream = DownstreamBatcher(config, child_controllers(config, self._replica.state))
         session = downstream.session = Session(
             self._replica.state,
             Settings(
@@ -130,30 +130,30 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         self._drivers.add(driver)
         self._links.opened(driver, PeerRole.CHILD)
         frames = (request.frame async for request in request_iterator)
-        running = spawn(self._run(driver, frames, replay_limit), on_failure=driver.abort)
+        session_task = spawn(self._run(driver, frames, replay_limit), on_failure=driver.abort)
         loop, call = asyncio.get_running_loop(), asyncio.current_task()
 
         def on_call_done(_: Any) -> None:
-            # If the call is lost while a frame is being sent, this generator stays at its `yield` and is never closed.
-            running.cancel()
+            # If the RPC fails during a send, this generator stays suspended at `yield` and its cleanup never runs.
+            session_task.cancel()
 
         def on_session_end(_: asyncio.Task[None]) -> None:
-            # A peer that no longer reads would keep the call open for as long as it stays connected.
+            # Otherwise, a peer that has stopped reading would keep the RPC open indefinitely.
             if call is not None:
                 loop.call_later(driver.allow_s(GOODBYE_TIMEOUT_S), call.cancel)
 
         context.add_done_callback(on_call_done)
-        running.add_done_callback(on_session_end)
+        session_task.add_done_callback(on_session_end)
         try:
             while (frame := await driver.next_frame()) is not None:
                 yield sync_pb2.ConnectResponse(frame=frame)
         finally:
-            await cancel_and_wait(running)
+            await cancel_and_wait(session_task)
 
     async def PresentGrant(  # noqa: N802 the contract's name
         self, request: sync_pb2.PresentGrantRequest, context: Any
     ) -> sync_pb2.PresentGrantResponse:
-        """Verifies an unknown child's grant, and keeps it for an administrator. Raises `JournalClosed` on a standby."""
+        """Verifies an unknown child's grant and stores it for approval. Raises `JournalClosed` on a standby."""
         self._replica.journal()
         grants = self._links.grants
         try:
@@ -163,7 +163,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         return sync_pb2.PresentGrantResponse()
 
     def _possible_peers(self) -> dict[str, str]:
-        """Returns the children that may be at the other end: with TLS, the one that the certificate names."""
+        """Returns the children that the caller may identify as. With TLS, this is only the certificate's subject."""
         children = child_controllers(self._replica.config, self._replica.state)
         client = current_client()
         if client is None:
@@ -184,7 +184,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         frames: AsyncIterator[sync_pb2.Frame],
         replay_limit: ReplayLimiter,
     ) -> None:
-        """Runs the session, then removes everything that was kept for it."""
+        """Runs the session, and then releases its resources."""
         try:
             await driver.run(frames)
         finally:
@@ -194,7 +194,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             self._links.ended(driver, message)
 
     async def run(self, journal: Journal) -> None:
-        """Ends all sessions with the leadership: their events can no longer be committed here."""
+        """Closes all sessions when leadership is lost, because this replica can no longer commit their events."""
         try:
             await asyncio.Event().wait()
         finally:
@@ -203,15 +203,15 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             )
 
     async def stop(self) -> None:
-        """Ends all sessions because the process stops."""
-        self._end_sessions(sync_pb2.GOODBYE_REASON_SHUTDOWN, "the controller stops")
+        """Closes all sessions at shutdown."""
+        self._end_sessions(sync_pb2.GOODBYE_REASON_SHUTDOWN, "the controller is shutting down")
 
     def _end_sessions(self, reason: int, message: str) -> None:
         for driver in list(self._drivers):
             driver.close(reason, message)
 
 
-def _goodbye(reason: int, message: str, retry_after_ms: int = 0) -> sync_pb2.ConnectResponse:
+def _build_goodbye(reason: int, message: str, retry_after_ms: int = 0) -> sync_pb2.ConnectResponse:
     goodbye = sync_pb2.Goodbye(
         reason=reason,  # type: ignore[arg-type]
         message=message,

@@ -1,4 +1,4 @@
-"""The sync strategy in force: when a controller has a session with its parent."""
+"""Resolves the effective sync strategy, which determines when a controller connects to its parent."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ _MODES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Strategy:
-    """When sessions with the parent are open."""
+class EffectiveSyncStrategy:
+    """The mode, frequency and batch size for syncing with the parent."""
 
     mode: int
-    #: 0: the mode's default.
+    #: 0 selects the default.
     stated_frequency_s: float
     batch_events: int
 
     @property
     def frequency_s(self) -> float:
-        """As `SyncStrategy.frequency`, in seconds."""
+        """The sync frequency in seconds, with the default applied."""
         return self.stated_frequency_s or DEFAULT_FREQUENCY_S
 
     @property
     def planned_absence_s(self) -> float:
-        """Seconds for which the controller is on time after its last contact with the parent."""
+        """How long the controller can go without contacting its parent before it is overdue, in seconds."""
         match self.mode:
             case authority_pb2.SYNC_MODE_PERIODIC:
                 return self.frequency_s + grace_s(self.frequency_s)
@@ -60,25 +60,27 @@ class Strategy:
         return self.frequency_s if self.mode == authority_pb2.SYNC_MODE_PERIODIC else 0.0
 
 
-def strategy_of(replica: Replica) -> Strategy:
-    """Returns the strategy in force: that of its domain's authority record. The replica's own settings count instead,
-    until a call has set the record's.
+def effective_sync_strategy(replica: Replica) -> EffectiveSyncStrategy:
+    """Returns the effective sync strategy.
+
+    A strategy set through the API takes precedence, followed by the `[sync]` configuration section, and then the
+    initial strategy in the domain's authority record.
     """
     section, domain = replica.config.sync, replica.config.controller.domain
     record = replica.state.authority.records.get(domain)
     if section is None or (record is not None and record.sync.overrides_settings):
-        return _declared(replica, domain)
-    return Strategy(_MODES[section.mode], section.frequency_s, section.batch_size)
+        return _strategy_from_record(replica, domain)
+    return EffectiveSyncStrategy(_MODES[section.mode], section.frequency_s, section.batch_size)
 
 
-def interval_of_child_s(hello: sync_pb2.Hello) -> float:
-    """Returns the seconds between two sessions of the child that sent a hello; 0 if it has no schedule."""
+def child_sync_interval_s(hello: sync_pb2.Hello) -> float:
+    """Returns the sync interval that a child announced in `hello`, in seconds, or 0 if it has no schedule."""
     return min(hello.sync_interval_ms / 1000, MAX_INTERVAL_S)
 
 
-def _declared(replica: Replica, domain: str) -> Strategy:
+def _strategy_from_record(replica: Replica, domain: str) -> EffectiveSyncStrategy:
     record = replica.state.authority.records.get(domain)
     if record is None or not record.sync.mode:
-        return Strategy(authority_pb2.SYNC_MODE_CONTINUOUS, 0.0, 0)
+        return EffectiveSyncStrategy(authority_pb2.SYNC_MODE_CONTINUOUS, 0.0, 0)
     frequency_s = record.sync.frequency.ToTimedelta().total_seconds()
-    return Strategy(record.sync.mode, frequency_s, record.sync.batch_size)
+    return EffectiveSyncStrategy(record.sync.mode, frequency_s, record.sync.batch_size)

@@ -11,7 +11,7 @@ import pytest
 from controller.eventlog.errors import LogUnavailable
 from controller.pki.key_sharing import KeySharing
 from controller.replica.writes import WriteCall, Writer
-from controller.sync.bundle.importing import Importer
+from controller.sync.bundle.importing import BundleImporter
 from souverix.cli.exit_codes import ExitCode
 from souverix.dial.status import reason_of
 from souverix.v1.command_pb2 import ListCommandsRequest
@@ -56,7 +56,7 @@ def test_a_key_rotation_that_fails_after_its_commit(fleet: Fleet) -> None:
 def test_a_bundle_import_that_fails_while_it_applies_events(fleet: Fleet) -> None:
     island = fleet.add_air_gapped_controller("island")
 
-    with patch.object(Importer, "_propose", side_effect=LogUnavailable("the disk is full")):
+    with patch.object(BundleImporter, "_propose", side_effect=LogUnavailable("the disk is full")):
         output = fleet.root.send_bundle(island, code=ExitCode.UNAVAILABLE)
 
     assert "reason: OUTCOME_UNKNOWN" in output.err

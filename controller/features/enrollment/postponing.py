@@ -7,7 +7,7 @@ import grpc
 from controller.errors.exceptions import ServiceError
 from controller.replica.node_rules import OPERATE
 from controller.replica.replica import Replica
-from controller.sync.autonomy import is_bound
+from controller.sync.autonomy import is_autonomy_restricted
 
 
 def check_authority_known(replica: Replica) -> None:
@@ -19,7 +19,7 @@ def check_authority_known(replica: Replica) -> None:
 def check_can_create_nodes(replica: Replica) -> None:
     """Raises `ServiceError` if the controller needs its parent to create a node, and cannot reach it."""
     check_authority_known(replica)
-    if is_bound(replica, OPERATE):
+    if is_autonomy_restricted(replica, OPERATE):
         raise _postponed(
             "this controller cannot reach its parent, and has no autonomy (can_operate_isolated) to create nodes"
         )

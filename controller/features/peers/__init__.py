@@ -19,7 +19,7 @@ from controller.replica.recovery import StreamRecovery
 from controller.replica.tree_position import PositionRecorder
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY
-from controller.sync.dialer import Dialer
+from controller.sync.dialer import ParentDialer
 from controller.sync.service import SyncService
 from federation.sync.grants import Grant
 from souverix.internal.v1 import sync_pb2_grpc
@@ -60,7 +60,7 @@ def install(host: Host) -> None:
 def _install_sync(host: Host) -> None:
     replica, links = host.replica, host.links
     if host.config.parent is not None:
-        dialer = Dialer(replica, links, host.config.parent)
+        dialer = ParentDialer(replica, links, host.config.parent)
         host.run_on_leader(dialer, needs_signing_key=False)
         host.signals.provide(RetirementNotice, dialer.notices)
         host.signals.provide(UnknownToParent, dialer.rejections)

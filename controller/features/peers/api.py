@@ -17,11 +17,11 @@ from controller.replica.retention import effective_retention
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.bundle.ledger import Ledger
-from controller.sync.bundle.peers import peer_of
+from controller.sync.bundle.ledger import BundleLedger
+from controller.sync.bundle.peers import get_bundle_peer
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
-from controller.sync.strategy import strategy_of
+from controller.sync.strategy import effective_sync_strategy
 from federation.errors import InvalidField, WrongState
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_to_message
@@ -46,7 +46,7 @@ class ControllerService(Part):
         self,
         replica: Replica,
         links: Links,
-        ledger: Ledger,
+        ledger: BundleLedger,
         payloads: Payloads,
         connected_nodes: Callable[[], int],
     ) -> None:
@@ -138,7 +138,7 @@ class ControllerService(Part):
                 status.log_storage.store_free_bytes = storage.store.free_bytes
                 status.log_storage.store_quota_bytes = storage.store.quota_bytes or 0
         if config.parent is not None:
-            strategy = strategy_of(replica)
+            strategy = effective_sync_strategy(replica)
             status.sync.CopyFrom(
                 authority_pb2.SyncStrategy(
                     mode=strategy.mode,  # type: ignore[arg-type]
@@ -246,7 +246,7 @@ class ControllerService(Part):
     def _debt_by_bundle(self, controller: str, now_ms: int) -> SyncDebt:
         """Returns how far a peer is behind by what its bundles acknowledged."""
         state = self._replica.state
-        scope = peer_of(self._replica.config, state, controller).scope
+        scope = get_bundle_peer(self._replica.config, state, controller).scope
         peer_positions = self._ledger.held(controller, state)
         return debt_of(state.streams, peer_positions, scope.is_sent, 0.0, now_ms)
 

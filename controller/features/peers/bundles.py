@@ -24,14 +24,20 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait, open_in_thread, run_uninterrupted
-from controller.sync.bundle.exporting import ExportOptions, exporting
-from controller.sync.bundle.importing import Importer
-from controller.sync.bundle.ledger import Ledger
-from controller.sync.bundle.needed import declared_with, needed_in
-from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, images_of, payloads_in
-from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of, resolve_peer_id
-from controller.sync.bundle.sboms import SbomChoice, choose_sboms
-from controller.sync.content.payload_rights import PayloadRights
+from controller.sync.bundle.exporting import ExportOptions, open_exporter
+from controller.sync.bundle.importing import BundleImporter
+from controller.sync.bundle.ledger import BundleLedger
+from controller.sync.bundle.needed import find_content_by_digest, find_required_content
+from controller.sync.bundle.payloads import (
+    ALL,
+    PayloadSelection,
+    collect_payload_digests,
+    select_images,
+    select_payloads,
+)
+from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer, get_bundle_peer, resolve_peer_id
+from controller.sync.bundle.sboms import SbomSelection, select_sboms
+from controller.sync.content.payload_rights import PayloadAuthorizer
 from controller.sync.links import Links
 from controller.sync.pending_grants import admit_command
 from federation.errors import InvalidWrite, SigningKeyNotActive
@@ -87,7 +93,7 @@ class BundleMethods(Part):
         self._directory = directory
         self._private = private
         #: What is known of the bundles exchanged with each peer.
-        self.ledger = Ledger(directory)
+        self.ledger = BundleLedger(directory)
         #: One export and one import at a time: each can use a whole CPU core and fill the disk.
         self._exporting = asyncio.Lock()
         self._importing = asyncio.Lock()
@@ -103,7 +109,9 @@ class BundleMethods(Part):
             await asyncio.to_thread(_check_disk_space, self._directory, options.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
             # The key must match the endorsements in the manifest, even if it is rotated during the export.
-            export = exporting(replica, *stores, replica.signer.current, options, self._directory)
+            export = open_exporter(
+                replica, *stores, replica.signer.current, options, self._directory
+            )
             async with export as exporter:
 
                 def exporting_now() -> controller_pb2.ExportBundleResponse:
@@ -184,7 +192,7 @@ class BundleMethods(Part):
                         )
                     await asyncio.to_thread(file.write, request.data)
                 await asyncio.to_thread(file.flush)
-                importer = Importer(
+                importer = BundleImporter(
                     self._replica,
                     self._blobs,
                     self._payloads,
@@ -247,7 +255,7 @@ class BundleMethods(Part):
             feeds.heard(exporter, wanted)
 
     async def _choose_packs(
-        self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer, sboms: SbomChoice
+        self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer, sboms: SbomSelection
     ) -> list[str]:
         """Returns the digests of the packs of advisories for a peer. Raises `PayloadError`, `OSError`."""
         feeds = self._links.feeds.bundled
@@ -288,13 +296,15 @@ class BundleMethods(Part):
             )
         config = self._replica.config
         audience = resolve_peer_id(config, self._state, request.audience)
-        peer = AUDITING if request.for_auditors else peer_of(config, self._state, audience)
+        peer = (
+            AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
+        )
         held = {} if request.full or request.for_auditors else self._peer_positions(peer.controller)
-        payloads, sboms = await self._choose_payloads(request, peer), SbomChoice()
+        payloads, sboms = await self._choose_payloads(request, peer), SbomSelection()
         if isinstance(peer.scope, LinkScope):
             known = self.ledger.peer(peer.controller) or bundle_pb2.LedgerPeer()
             digests = {payload.digest for payload in payloads.included}
-            sboms = await choose_sboms(
+            sboms = await select_sboms(
                 self._links.sboms, peer.scope, held, digests, known.wanted_sboms
             )
             payloads.feed_packs = await self._choose_packs(request, peer, sboms)
@@ -320,7 +330,7 @@ class BundleMethods(Part):
 
     async def _choose_payloads(
         self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer
-    ) -> PayloadChoice:
+    ) -> PayloadSelection:
         """Returns the payloads of an export. Raises `InvalidWrite`, `NotFound`, `OSError`."""
         for digest in request.payloads:
             check_digest(digest, "payloads")
@@ -333,28 +343,32 @@ class BundleMethods(Part):
                 domain=restricting,
             )
         # The digest of a release with platforms stands for their payloads.
-        asked_for = declared_with(self._state, request.payloads)
+        asked_for = find_content_by_digest(self._state, request.payloads)
         named = {d for d in request.payloads if not any(c.is_among([d]) for c in asked_for)}
         left_out = set(request.without_payloads)
         if request.for_auditors or peer.is_parent:
-            choice = await choose(self._payloads, (), named | payloads_in(asked_for), left_out)
-            choice.images = images_of(asked_for, choice)
+            choice = await select_payloads(
+                self._payloads, (), named | collect_payload_digests(asked_for), left_out
+            )
+            choice.images = select_images(asked_for, choice)
             return choice
-        desired = await needed_in(self._state, peer.domain)
+        desired = await find_required_content(self._state, peer.domain)
         contents = [each for each in desired if ALL not in left_out and not each.is_among(left_out)]
         held = set() if request.full else self.ledger.held_payloads(peer.controller)
-        needed = ((payloads_in(contents) - held) | payloads_in(asked_for)) - left_out
+        needed = (
+            (collect_payload_digests(contents) - held) | collect_payload_digests(asked_for)
+        ) - left_out
         # An artifact of the recipient may name any digest.
-        rights = PayloadRights(self._replica, self._blobs.owners.uploaded)
+        rights = PayloadAuthorizer(self._replica, self._blobs.owners.uploaded)
         readers = set(self._state.authority.subtree_of(peer.domain))
         allowed = {digest for digest in needed if await rights.allows(readers, digest)}
-        choice = await choose(self._payloads, allowed, named, left_out)
+        choice = await select_payloads(self._payloads, allowed, named, left_out)
         choice.lacking.extend(
             payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
             for digest in sorted(needed - allowed - named)
         )
-        choice.images = images_of([*contents, *asked_for], choice)
-        for digest in sorted(payloads_in([*desired, *asked_for]) | named):
+        choice.images = select_images([*contents, *asked_for], choice)
+        for digest in sorted(collect_payload_digests([*desired, *asked_for]) | named):
             owners = await rights.owners_within(peer.domain, digest)
             choice.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return choice

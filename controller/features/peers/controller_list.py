@@ -19,7 +19,7 @@ from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.services import Part
-from controller.sync.bundle.ledger import Ledger
+from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.links import Links
 from souverix.v1 import controller_pb2
 
@@ -31,7 +31,7 @@ class ControllerList(Part):
         self,
         replica: Replica,
         links: Links,
-        ledger: Ledger,
+        ledger: BundleLedger,
         measure_lags: Callable[[], Mapping[str, Lag]],
     ) -> None:
         super().__init__(replica)

@@ -7,7 +7,7 @@ from controller.fleet.facts import set_time
 from controller.fleet.twin.domain import is_known_domain
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.sync.autonomy import is_bound
+from controller.sync.autonomy import is_autonomy_restricted
 from federation.rules.authority import AutonomyPermission
 from souverix.v1 import controller_pb2
 
@@ -36,7 +36,7 @@ def site_of(replica: Replica, sees: DomainVisibility) -> controller_pb2.GetSiteR
         set_time(site.unreachable_since_time, since_ms)
         site.between_syncs = freshness.is_between_syncs(record.parent)
         site.autonomy.CopyFrom(record.autonomy)
-        if not is_bound(replica):
+        if not is_autonomy_restricted(replica):
             for permission in AutonomyPermission:
                 setattr(site.autonomy, permission.value, True)
     return site

@@ -15,7 +15,7 @@ from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
 from controller.rpc.services import Part
-from controller.sync.content.kept_payloads import KeptPayloads
+from controller.sync.content.kept_payloads import ReplicatedPayloads
 from controller.sync.feeds import FeedExchange
 from federation.errors import InvalidField, NotFound, WrongState
 from souverix.internal.v1 import content_pb2
@@ -29,7 +29,7 @@ class ContentMethods(Part):
     """The content of one replica. The methods raise `AccessDenied` for all but its controller."""
 
     def __init__(
-        self, replica: Replica, blobs: BlobStore, payloads: KeptPayloads, feeds: FeedExchange
+        self, replica: Replica, blobs: BlobStore, payloads: ReplicatedPayloads, feeds: FeedExchange
     ) -> None:
         super().__init__(replica)
         self._blobs = blobs

@@ -24,7 +24,7 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
-from controller.sync.content.kept_payloads import KeptPayloads, deletions_first
+from controller.sync.content.kept_payloads import ReplicatedPayloads, sort_deletions_first
 from controller.sync.feeds import FeedExchange
 from souverix.dial.dialer import Connection, Dialer
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
@@ -63,7 +63,7 @@ class Copying:
         replica: Replica,
         directory: ReplicaDirectory,
         blobs: BlobStore,
-        payloads: KeptPayloads,
+        payloads: ReplicatedPayloads,
         issuer: Issuer | None,
         feeds: FeedExchange,
     ) -> None:
@@ -220,7 +220,7 @@ class Copying:
             return self._pieces(stub, payload=digest, offset=offset)
 
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
-            for item in deletions_first(items):
+            for item in sort_deletions_first(items):
                 await self._payloads.copy(item, payload)
         elif items:
             chunks = [each.digest for each in items if each.kind == content_pb2.CONTENT_KIND_CHUNK]

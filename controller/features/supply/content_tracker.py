@@ -11,8 +11,8 @@ from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import BlobStore, chunk_digests
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
-from controller.sync.content.kept_payloads import KeptPayloads
-from controller.sync.content.payload_rights import PayloadRights
+from controller.sync.content.kept_payloads import ReplicatedPayloads
+from controller.sync.content.payload_rights import PayloadAuthorizer
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE
 from federation.events.identifiers import Key
 from federation.events.merge import Siblings, context_after
@@ -29,7 +29,11 @@ class ContentTracker(Reconciler[tuple[str, str]]):
     """Tracks the artifacts of this controller's subtree. A key is an artifact's domain and subject."""
 
     def __init__(
-        self, replica: Replica, payloads: KeptPayloads, rights: PayloadRights, blobs: BlobStore
+        self,
+        replica: Replica,
+        payloads: ReplicatedPayloads,
+        rights: PayloadAuthorizer,
+        blobs: BlobStore,
     ) -> None:
         super().__init__(replica)
         self._domain = replica.config.controller.domain

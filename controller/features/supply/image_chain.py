@@ -11,8 +11,8 @@ from typing import Final
 
 from controller.fleet.supply.platforms import format_platform, required_payloads
 from controller.replica.replica import Replica
-from controller.sync.content.kept_payloads import KeptPayloads
-from controller.sync.content.payload_rights import PayloadRights
+from controller.sync.content.kept_payloads import ReplicatedPayloads
+from controller.sync.content.payload_rights import PayloadAuthorizer
 from souverix.formats import oci
 from souverix.payloads.errors import PayloadError
 from souverix.v1 import artifact_pb2, release_pb2
@@ -28,7 +28,9 @@ READ_TIMEOUT_S: Final = 5.0
 class ImageChains:
     """Reads the documents of images from the payloads of one replica, which fetches what it lacks from the parent."""
 
-    def __init__(self, replica: Replica, payloads: KeptPayloads, rights: PayloadRights) -> None:
+    def __init__(
+        self, replica: Replica, payloads: ReplicatedPayloads, rights: PayloadAuthorizer
+    ) -> None:
         self._replica = replica
         self._payloads = payloads
         self._rights = rights

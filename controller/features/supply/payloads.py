@@ -27,8 +27,8 @@ from controller.rpc.restricted_data import check_reader
 from controller.rpc.rules.content_use import use_of_payload
 from controller.rpc.services import Part
 from controller.scheduling.token_bucket import TokenBucket
-from controller.sync.content.kept_payloads import KeptPayloads
-from controller.sync.content.payload_rights import PayloadRights
+from controller.sync.content.kept_payloads import ReplicatedPayloads
+from controller.sync.content.payload_rights import PayloadAuthorizer
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.state.data_policy import PAYLOADS
 from souverix.payloads.errors import PayloadAbsent, PayloadError
@@ -54,8 +54,8 @@ class PayloadMethods(Part):
     def __init__(
         self,
         replica: Replica,
-        payloads: KeptPayloads,
-        rights: PayloadRights,
+        payloads: ReplicatedPayloads,
+        rights: PayloadAuthorizer,
         blobs: BlobStore,
         on_change: Callable[[str], None],
     ) -> None:

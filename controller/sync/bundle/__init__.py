@@ -1,5 +1,5 @@
-"""Synchronises by file: exports bundles for peers, imports bundles from peers, and remembers both.
+"""File-based sync: exports and imports bundles, and tracks the exchange with each peer.
 
-`airgap` defines the file format. `federation/sync/bundles.py` selects the content, and compares it with what this log
-holds.
+`airgap` defines the file format. `federation/sync/bundles.py` selects the events to export, and checks imported events
+against the local log.
 """

@@ -17,25 +17,25 @@ from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
 async def open_bundle(
     file: BinaryIO, state: FederationState, parent: ParentSection | None
 ) -> BundleReader:
-    """Opens a bundle whose key follows from a key in `state`, or from the configured key of the `parent`.
+    """Opens a bundle whose signing key chains to a key in `state` or to the configured key of `parent`.
 
     Raises `BundleRefused`, `OSError`.
     """
     bundle = await asyncio.to_thread(UnverifiedBundle, file)
-    known_key = partial(_known_key, state, parent)
+    known_key = partial(_find_public_key, state, parent)
     proof = bundle.key_proof(lambda key: bool(known_key(key)))
     _check_trusted(state, proof)
     return await asyncio.to_thread(bundle.open, proof, known_key(proof.anchor))
 
 
-def _known_key(state: FederationState, parent: ParentSection | None, key: KeyName) -> bytes:
+def _find_public_key(state: FederationState, parent: ParentSection | None, key: KeyName) -> bytes:
     """Returns the public key with this name, or b"" if it is unknown."""
-    # The domain matters: any controller can grant a key under another controller's id within its own subtree.
+    # Check the domain too, because any controller can grant a key under another controller's ID in its own subtree.
     if key.domain in state.keys.domains_of_key(key.controller, key.key_id):
         return state.keys.public_key(key.controller, key.key_id) or b""
     if parent is None or key.controller != parent.controller:
         return b""
-    # The configured key has no domain. It must not pass as the key of an ancestor of the parent.
+    # The configured key has no domain, so make sure that it cannot impersonate an ancestor of the parent.
     if (domains := state.keys.domains_of(key.controller)) and key.domain not in domains:
         return b""
     configured = bytes.fromhex(parent.public_key)

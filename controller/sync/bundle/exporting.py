@@ -17,10 +17,10 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
-from controller.sync.bundle.payloads import PayloadChoice
+from controller.sync.bundle.payloads import PayloadSelection
 from controller.sync.bundle.peers import BundlePeer
-from controller.sync.bundle.sboms import SbomChoice
-from controller.sync.content.blobs import named_by
+from controller.sync.bundle.sboms import SbomSelection
+from controller.sync.content.blobs import referenced_chunks
 from controller.sync.log_search import search_log
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
@@ -33,11 +33,11 @@ from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
 from souverix.payloads.transfers import Payloads
 
-#: Bytes of the log read at once, as in a sync session.
+#: Page size for log reads, the same as in a sync session.
 READ_BYTES = 1024 * 1024
 
-#: Maximum number of payloads that a manifest lists as present, at 75 bytes each. The peer sends the others again.
-MAX_HELD_PAYLOADS = 10_000
+#: Maximum number of already stored payloads to list in a manifest (75 bytes each). The peer resends unlisted payloads.
+MAX_LISTED_PAYLOADS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,20 +49,20 @@ class ExportOptions:
     expire_ms: int
     volume_bytes: int | None
     recipient_public_key: bytes | None
-    #: What the recipient is known to hold.
+    #: The last sequence number that the recipient is known to have in each stream.
     held: Mapping[StreamId, int]
-    payloads: PayloadChoice = field(default_factory=PayloadChoice)
-    sboms: SbomChoice = field(default_factory=SbomChoice)
-    #: None: the recipient is not the parent, or this controller takes no feeds.
+    payloads: PayloadSelection = field(default_factory=PayloadSelection)
+    sboms: SbomSelection = field(default_factory=SbomSelection)
+    #: None if the recipient is not the parent, or if this controller does not subscribe to advisory feeds.
     wanted_feeds: feeds_pb2.WantedFeeds | None = None
-    #: The versions of streams that the recipient, a child, must give up.
+    #: The versions of forked streams that the recipient, a child, must discard.
     rejected_versions: Sequence[bundle_pb2.RejectedVersion] = ()
 
 
-class Exporter:
-    """One export in progress. `events` out of `events_total` are written, and `payload_bytes` of the payloads.
+class BundleExporter:
+    """A bundle export in progress. Create it with `open_exporter`, which also cleans up its files.
 
-    `exporting` deletes its files.
+    `events`, `events_total` and `payload_bytes` report the progress.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class Exporter:
             search = read_grant(self._replica.state, domain, parent)
             self._writer.put_grant(await search_log(self._replica, search))
             digests = await self._payloads.complete()
-            self.manifest.held_payloads.extend(digests[:MAX_HELD_PAYLOADS])
+            self.manifest.held_payloads.extend(digests[:MAX_LISTED_PAYLOADS])
         for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
         await self._put_sboms()
@@ -115,7 +115,7 @@ class Exporter:
             self._replica.state, self._options.peer.scope.is_sent, self._options.held
         )
         # Selected runs are compressed and written while the next part of the log is read.
-        writing = asyncio.create_task(self._write([]))
+        write_task = asyncio.create_task(self._write([]))
         try:
             while (reading := selection.next_reading()) is not None:
                 commits = await self._replica.read_commits(
@@ -123,26 +123,26 @@ class Exporter:
                 )
                 selection.take(reading, commits)
                 runs = list(selection.runs())
-                await writing
-                writing = asyncio.create_task(self._write(runs))
-            await writing
+                await write_task
+                write_task = asyncio.create_task(self._write(runs))
+            await write_task
         finally:
-            await cancel_and_wait(writing)
-        if (wanted := self._options.wanted_feeds) is not None and wanted.feeds:
-            await asyncio.to_thread(self._writer.put_wanted_feeds, wanted)
+            await cancel_and_wait(write_task)
+        if (wanted_feeds := self._options.wanted_feeds) is not None and wanted_feeds.feeds:
+            await asyncio.to_thread(self._writer.put_wanted_feeds, wanted_feeds)
         return await asyncio.to_thread(self._writer.finish)
 
     async def _put_payload(self, digest: str) -> None:
-        async with aclosing(self._payloads.read(digest, 0)) as pieces:
-            async for piece in pieces:
-                if piece.data:
+        async with aclosing(self._payloads.read(digest, 0)) as chunks:
+            async for chunk in chunks:
+                if chunk.data:
                     put = self._writer.put_payload
-                    await asyncio.to_thread(put, digest, piece.size_bytes, piece.offset, piece.data)
-                    self.payload_bytes += len(piece.data)
+                    await asyncio.to_thread(put, digest, chunk.size_bytes, chunk.offset, chunk.data)
+                    self.payload_bytes += len(chunk.data)
 
     async def _put_sboms(self) -> None:
         for sbom in self._options.sboms.included:
-            # If a chunk was damaged meanwhile, the recipient asks for the SBOM again.
+            # Skip corrupt chunks. The recipient will request the SBOM again.
             with suppress(BlobStoreError):
                 for digest in dict.fromkeys(sbom.chunks):
                     data = await self._blobs.get(digest)
@@ -160,43 +160,47 @@ class Exporter:
             self._writer.put_run(run)
 
     async def _put_blobs(self, runs: Iterable[event_pb2.Run]) -> None:
-        """Adds the blobs that runs name, once for each domain. Those that the domain does not own here are left out;
-        the recipient requests them later. Blobs that a data policy keeps from the recipient are left out, too.
+        """Adds the blobs that `runs` reference, once per domain.
+
+        Skips blobs that a data policy withholds from the recipient. Also skips blobs that are not stored locally for
+        that domain, which the recipient requests later.
         """
-        state, reader = self._replica.state, self._options.peer.domain
+        state, peer_domain = self._replica.state, self._options.peer.domain
         for run in runs:
             if run.stream.lane != int(Lane.TELEMETRY) or restricting_domain(
-                state, BLOBS, run.stream.domain, reader
+                state, BLOBS, run.stream.domain, peer_domain
             ):
                 continue
-            for owned in (each for chunks in named_by(run).values() for each in chunks):
-                if owned in self._listed_blobs:
+            for chunk_claim in (
+                claim for chunks in referenced_chunks(run).values() for claim in chunks
+            ):
+                if chunk_claim in self._listed_blobs:
                     continue
-                self._listed_blobs.add(owned)
+                self._listed_blobs.add(chunk_claim)
                 try:
-                    data = await self._blobs.get_owned(owned)
+                    data = await self._blobs.get_owned(chunk_claim)
                 except (BlobStoreError, OSError):
                     continue
-                chunk = sync_pb2.Chunk(**owned._asdict(), data=data)
+                chunk = sync_pb2.Chunk(**chunk_claim._asdict(), data=data)
                 await asyncio.to_thread(self._writer.put_value, chunk)
 
 
 @asynccontextmanager
-async def exporting(
+async def open_exporter(
     replica: Replica,
     blobs: BlobStore,
     payloads: Payloads,
     signer: Signer,
     options: ExportOptions,
     directory: Path,
-) -> AsyncIterator[Exporter]:
-    """Yields an exporter that writes below `directory`, and deletes its files at the end."""
+) -> AsyncIterator[BundleExporter]:
+    """Yields an exporter that writes to a temporary subdirectory of `directory`, which is deleted on exit."""
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
     export_directory = Path(
         await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory)
     )
     try:
-        yield Exporter(replica, blobs, payloads, signer, options, export_directory)
+        yield BundleExporter(replica, blobs, payloads, signer, options, export_directory)
     finally:
         await asyncio.to_thread(shutil.rmtree, export_directory, ignore_errors=True)
 
@@ -218,7 +222,9 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         ),
         rejected_versions=options.rejected_versions,
         root_chain=state.keys.roots.successions,
-        payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in options.payloads.owners],
+        payload_owners=[
+            bundle_pb2.PayloadOwner(**owner._asdict()) for owner in options.payloads.owners
+        ],
         images=options.payloads.images,
         feed_packs=options.payloads.feed_packs,
     )
@@ -229,17 +235,17 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
     manifest.create_time.FromMilliseconds(options.create_ms)
     manifest.expire_time.FromMilliseconds(options.expire_ms)
     for domain, vector in sorted(replica.durability.vectors().items()):
-        announced = {
+        subtree_positions = {
             stream: sequence
             for stream, sequence in vector.items()
             if state.authority.is_within(stream.domain, options.peer.domain)
         }
-        if announced:
+        if subtree_positions:
             manifest.acknowledged_upstream.add(
                 durable_at=domain,
                 positions=[
                     sync_pb2.StreamPosition(stream=stream_to_message(s), sequence=n)
-                    for s, n in sorted(announced.items())
+                    for s, n in sorted(subtree_positions.items())
                 ],
             )
     return manifest

@@ -1,8 +1,8 @@
-"""Imports one volume of a bundle. The whole volume is checked before any payload or event of it takes effect.
+"""Imports one volume of a bundle. The whole volume is verified before any of its payloads or events are applied.
 
-A volume is read twice. The file may change in between, so the second read verifies everything against the signed hashes
-again. The journal checks every run, as it does for a sync session. An import that is interrupted ends between two
-proposals, and knows how far it came.
+The volume is read twice: once to verify it and once to apply it. The file could change in between, so the second pass
+checks all data against the signed hashes again. The journal then validates each event run as it does for a sync
+session. An interrupted import stops between proposals and reports how many events it applied.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import open_in_thread, run_uninterrupted
 from controller.sync.bundle.authentication import open_bundle
-from controller.sync.bundle.ledger import Ledger
+from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.own_streams import (
-    OwnStreams,
+    OwnStreamChecker,
     drop_rejected_versions,
-    full_bundle_required,
+    full_bundle_required_error,
     repair_from_child,
 )
-from controller.sync.bundle.peers import BundlePeer, link_with, peer_of
-from controller.sync.content.stored_sboms import lacking_chunks, store_chunk
+from controller.sync.bundle.peers import BundlePeer, get_bundle_peer, get_link_scope
+from controller.sync.content.stored_sboms import find_missing_chunks, store_chunk
 from controller.sync.log_search import search_log
 from federation.errors import InvalidWrite
 from federation.events.clock import hlc_to_ms
@@ -55,32 +55,36 @@ from souverix.payloads.files import Piece, Pieces
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, payload_pb2
 
-#: Number of proposals in progress at once: the next ones are verified while the log writes the last one.
+#: Number of pipelined proposals, so that verification overlaps with log writes.
 MAX_PROPOSALS_IN_FLIGHT = 4
 
-#: Maximum size in bytes of the events in one proposal: a quarter of a commit, so that other writes fit in too.
-PROPOSED_BYTES = 256 * 1024
+#: Maximum total event size per proposal. It is a quarter of a commit, which leaves space for other writes.
+MAX_PROPOSAL_BYTES = 256 * 1024
 
-#: Maximum number of gaps reported for one volume. The operator needs an earlier volume, not a list of a thousand
-#: streams.
-MAX_MISSING = 100
+#: Maximum number of gaps to report per volume. The fix is always to import an earlier volume, so a longer list would
+#: not help.
+MAX_REPORTED_GAPS = 100
 
 
-_REFUSED = {
+_RUN_ERRORS = {
     RunStatus.ROLLBACK: (
         "BUNDLE_CHAIN_CONTRADICTED",
-        "holds other events than this controller under the same numbers; one of the two logs was set back. Nothing "
-        "was imported; export a bundle for the restored controller with --full and import it there, then carry a new "
-        "one back",
+        (
+            "contains events that conflict with local events with the same sequence numbers, so one of "
+            "the two logs was rolled back. Nothing was imported. Export a bundle for the restored "
+            "controller with --full, import it there, and then bring a new bundle back"
+        ),
     ),
     RunStatus.FORGED: (
         "BUNDLE_SEAL_INVALID",
-        "holds events that their origin did not seal. Nothing was imported; the exporter's log is damaged, or the "
-        "exporter is not to be trusted",
+        (
+            "contains events without a valid signature from their origin. Nothing was imported; the "
+            "exporter's log is corrupt, or the exporter is compromised"
+        ),
     ),
     RunStatus.OUT_OF_SCOPE: (
         "BUNDLE_OUT_OF_SCOPE",
-        "holds events of a domain above its exporter. Nothing was imported",
+        "contains events from a domain upstream of the exporter. Nothing was imported",
     ),
 }
 
@@ -88,39 +92,45 @@ _REFUSED = {
 _ROOT_CHAIN_ERRORS = {
     RootChainMismatch.FOREIGN: (
         "BUNDLE_ROOT_CHAIN_FOREIGN",
-        "names roots of signatures among which the one of trust.root_public_key is not, or another genesis. It is of "
-        "another federation, or of whoever stole an earlier root key",
+        (
+            "has a different genesis, or a root key chain that does not include trust.root_public_key. "
+            "It belongs to another federation, or was signed with a stolen former root key"
+        ),
     ),
     RootChainMismatch.FORKED: (
         "BUNDLE_ROOT_CHAIN_FORKED",
-        "names another root after one that both sides know than is known here. One of the two was signed by a stolen "
-        "root key; find out which before any further exchange",
+        (
+            "has a root key chain that diverges from this controller's chain. One of the two was signed "
+            "with a stolen root key; determine which one before you exchange more bundles"
+        ),
     ),
     RootChainMismatch.NEEDED_HERE: (
         "BUNDLE_ROOT_CHAIN_NEEDED",
-        "begins with a genesis that trust.root_public_key did not sign itself, and its chain of roots leads from there "
-        "to that key. Take the chain out with souverixctl bundle inspect --root-chain FILE, name that file in "
-        "trust.root_chain, start this controller again, and import the bundle then",
+        (
+            "has a genesis that was signed by a predecessor of trust.root_public_key. Extract the root "
+            "key chain with `souverixctl bundle inspect --root-chain FILE`, set trust.root_chain to that "
+            "file, restart this controller, and import the bundle again"
+        ),
     ),
 }
 
 
 class _RunResult(NamedTuple):
-    """What became of a run, and how many of its events were new."""
+    """The receipt for an event run, and the number of new events in it."""
 
     receipt: Receipt
     new_events: int
 
 
-_Proposed = asyncio.Task[CommitResult[list[_RunResult]]]
+_ProposalTask = asyncio.Task[CommitResult[list[_RunResult]]]
 _Contents = Iterator[bundle_pb2.Content]
 
 
-class Importer:
-    """One import in progress.
+class BundleImporter:
+    """A bundle import in progress.
 
-    `phase`, `done` and `total` show its progress, in bytes of the volume. `imported` is the result; None until the
-    whole volume is checked. `private_key` is this controller's key for encrypted bundles; None if it has none.
+    `phase`, `done` and `total` report the progress in bytes. `imported` is the result, or None until the whole volume
+    is verified. `private_key` decrypts encrypted bundles, and is None if this controller has no such key.
     """
 
     def __init__(
@@ -128,7 +138,7 @@ class Importer:
         replica: Replica,
         blobs: BlobStore,
         payloads: Payloads,
-        ledger: Ledger,
+        ledger: BundleLedger,
         private_key: X25519PrivateKey | None,
         now_ms: int,
     ) -> None:
@@ -136,10 +146,10 @@ class Importer:
         self.done = 0
         self.total = 0
         self.imported: controller_pb2.ImportResult | None = None
-        #: After the import: the digests of the parent's packs of advisories that end in this volume.
+        #: Digests of the parent's advisory packs that this volume completes. Set after the import.
         self.feed_packs: list[str] = []
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
-        #: The versions of streams that the exporter, a child, must give up.
+        #: The versions of forked streams that the exporter, a child, must discard.
         self._rejected: dict[StreamId, bundle_pb2.RejectedVersion] = {}
         self._replica = replica
         self._blobs = blobs
@@ -149,7 +159,7 @@ class Importer:
         self._now_ms = now_ms
 
     async def run(self, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
-        """Checks a volume and imports it; with `check_only`, only checks it.
+        """Verifies a volume, and imports it unless `check_only` is set.
 
         Raises `BundleRefused`, `ServiceError`, `NotFound`, `JournalError`, `LogError`, `PayloadError`, `OSError`.
         """
@@ -158,19 +168,19 @@ class Importer:
             reader = await open_bundle(file, self._replica.state, self._replica.config.parent)
             manifest = reader.manifest
             peer = self._check_manifest(manifest)
-            scope = link_with(self._replica.config, self._replica.state, peer.controller)
+            scope = get_link_scope(self._replica.config, self._replica.state, peer.controller)
             self._check_roots(manifest)
             own_streams = versions = None
             if peer.is_parent and not check_only:
-                own_streams = OwnStreams(self._replica, peer.controller)
+                own_streams = OwnStreamChecker(self._replica, peer.controller)
                 await own_streams.check_positions(manifest.held)
                 # A replaced key may be stolen, and must not be able to remove its own succession.
                 if not self._replica.state.keys.has_ended(peer.controller, reader.key_id):
                     await drop_rejected_versions(self._replica, manifest)
             elif not check_only:
                 versions = ChildVersions(scope, self._replica.incarnation)
-                earlier = self._ledger.rejected_versions(peer.controller)
-                await search_log(self._replica, versions.begin(manifest.held, earlier))
+                previously_rejected = self._ledger.rejected_versions(peer.controller)
+                await search_log(self._replica, versions.begin(manifest.held, previously_rejected))
             checker = BundleChecker(scope)
             result = self.imported = await self._verify(
                 reader, peer, checker, own_streams, versions
@@ -179,7 +189,7 @@ class Importer:
                 return result
             if peer.is_parent:
                 owners = (
-                    ContentClaim(each.domain, each.digest) for each in manifest.payload_owners
+                    ContentClaim(owner.domain, owner.digest) for owner in manifest.payload_owners
                 )
                 await self._blobs.owners.uploaded.add(owners)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
@@ -194,27 +204,32 @@ class Importer:
                 del result.payloads[:]
                 result.payloads.extend(await self._payloads_of(manifest))
         if peer.is_parent:
-            ended = {p.digest for p in manifest.payloads if p.offset + p.length == p.size_bytes}
-            self.feed_packs = [each for each in manifest.feed_packs if each in ended]
+            completed_digests = {
+                p.digest for p in manifest.payloads if p.offset + p.length == p.size_bytes
+            }
+            self.feed_packs = [
+                digest for digest in manifest.feed_packs if digest in completed_digests
+            ]
         await run_uninterrupted(self._acknowledge(manifest, result))
         return result
 
     def _check_manifest(self, manifest: bundle_pb2.Manifest) -> BundlePeer:
-        """Checks that the volume is for this controller, of one of its peers, and valid. Returns the peer."""
+        """Checks the manifest's audience, exporter and expiry time. Returns the exporting peer."""
         controller = self._replica.config.controller
         if manifest.audience != controller.id:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "BUNDLE_WRONG_AUDIENCE",
-                f"the bundle was made for {manifest.audience[:63]!r}; this is {controller.id}",
+                f"the bundle was exported for {manifest.audience[:63]!r}, but this controller is "
+                f"{controller.id}",
             )
-        peer = peer_of(self._replica.config, self._replica.state, manifest.exporter)
+        peer = get_bundle_peer(self._replica.config, self._replica.state, manifest.exporter)
         if peer.domain and manifest.exporter_domain != peer.domain:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "BUNDLE_WRONG_EXPORTER",
-                f"{peer.controller} exported it for domain {manifest.exporter_domain[:63]!r} and serves "
-                f"{peer.domain!r}",
+                f"the bundle claims to come from domain {manifest.exporter_domain[:63]!r}, but its "
+                f"exporter {peer.controller} serves {peer.domain!r}",
             )
         expire_ms = manifest.expire_time.ToMilliseconds()
         now_ms = self._known_time_ms(manifest)
@@ -222,14 +237,15 @@ class Importer:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "BUNDLE_EXPIRED",
-                f"the bundle expired at {manifest.expire_time.ToJsonString()}; ask {peer.controller} "
-                "for a new one, which will hold all of it again",
+                f"the bundle expired at {manifest.expire_time.ToJsonString()}; export a new bundle "
+                f"from {peer.controller}, which will include the same events again",
             )
         return peer
 
     def _check_roots(self, manifest: bundle_pb2.Manifest) -> None:
-        """Checks that both sides use the same chain of root keys. Successions that are missing here are not taken from
-        the manifest: they are facts, and arrive among the events.
+        """Checks that both sides use the same root key chain.
+
+        Missing key successions are not adopted from the manifest, because they arrive as regular events.
         """
         difference = self._replica.state.keys.roots.difference(manifest.root_chain)
         if difference is not None:
@@ -237,27 +253,30 @@ class Importer:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 reason,
-                f"the bundle of {manifest.exporter} {message}. Nothing was imported",
+                f"the bundle from {manifest.exporter} {message}. Nothing was imported",
             )
 
     def _known_time_ms(self, manifest: bundle_pb2.Manifest) -> int:
         """Returns a lower bound of the current time, so that a clock reset to 1970 cannot revive an expired bundle."""
         own_domain = self._replica.config.controller.domain
         state = self._replica.state
-        stamps = [
-            state.term_start_stamps.get(d, 0) for d in state.authority.path_of(own_domain) or ()
+        timestamps = [
+            state.term_start_stamps.get(domain, 0)
+            for domain in state.authority.path_of(own_domain) or ()
         ]
-        return max(self._now_ms, self._ledger.known_ms(manifest), hlc_to_ms(max(stamps, default=0)))
+        return max(
+            self._now_ms, self._ledger.known_ms(manifest), hlc_to_ms(max(timestamps, default=0))
+        )
 
     async def _verify(
         self,
         reader: BundleReader,
         peer: BundlePeer,
         checker: BundleChecker,
-        own_streams: OwnStreams | None,
+        own_streams: OwnStreamChecker | None,
         versions: ChildVersions | None,
     ) -> controller_pb2.ImportResult:
-        """Reads the whole volume and compares it with the log. Applies none of its events."""
+        """Reads the whole volume and checks it against the log, without applying its events."""
         manifest = reader.manifest
         result = controller_pb2.ImportResult(
             outcome=controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED,
@@ -271,7 +290,9 @@ class Importer:
             sboms = [
                 ContentClaim(chunk.domain, chunk.digest) for chunk in content.values if chunk.sbom
             ]
-            has_new_sbom = has_new_sbom or bool(sboms and await lacking_chunks(self._blobs, sboms))
+            has_new_sbom = has_new_sbom or bool(
+                sboms and await find_missing_chunks(self._blobs, sboms)
+            )
             if content.HasField("wanted_feeds"):
                 self._wanted_feeds = content.wanted_feeds
             for run in content.runs:
@@ -289,14 +310,14 @@ class Importer:
                         stream_from_message(run.stream)
                     ):
                         continue
-                if status in _REFUSED:
-                    reason, message = _REFUSED[status]
+                if status in _RUN_ERRORS:
+                    reason, message = _RUN_ERRORS[status]
                     stream = f"{run.stream.domain}/{run.stream.controller}"
                     raise ServiceError(
                         grpc.StatusCode.FAILED_PRECONDITION,
                         reason,
-                        f"the bundle of {peer.controller} {message} ({stream}, events {run.first_sequence} to "
-                        f"{run.seal.sequence})",
+                        f"the bundle from {peer.controller} {message} ({stream}, events "
+                        f"{run.first_sequence} to {run.seal.sequence})",
                     )
             self.done = reader.read_bytes
         if own_streams is not None:
@@ -304,10 +325,10 @@ class Importer:
         if versions is not None:
             await repair_from_child(self._replica, versions, peer.controller)
             if versions.needs_full_bundle and manifest.volume == manifest.volumes:
-                raise full_bundle_required(peer.controller)
+                raise full_bundle_required_error(peer.controller)
             self._rejected = versions.rejected
         gaps = (gap for gap in checker.missing.values() if gap.stream not in self._rejected)
-        for gap in islice(gaps, MAX_MISSING):
+        for gap in islice(gaps, MAX_REPORTED_GAPS):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
                 first_sequence=gap.first_sequence,
@@ -341,19 +362,22 @@ class Importer:
     async def _store_payload(
         self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
     ) -> None:
-        """Stores one part of a payload: permanently, unless it is a pack. It is verified when its last part arrives."""
+        """Stores one part of a payload. The digest is verified when the last part arrives.
+
+        Advisory packs are only cached. Other payloads are stored permanently.
+        """
         is_pack = part.digest in reader.manifest.feed_packs
-        take = self._payloads.cache if is_pack else self._payloads.take
-        async with aclosing(self._pieces(reader, contents, part)) as pieces:
+        store = self._payloads.cache if is_pack else self._payloads.take
+        async with aclosing(self._pieces(reader, contents, part)) as chunks:
             try:
-                await take(part.digest, partial(_skip_bytes, pieces))
+                await store(part.digest, partial(_skip_bytes, chunks))
             except PayloadUnavailable:
                 payload = await self._payloads.stat(part.digest)
                 if not part.offset + part.length <= payload.stored_bytes < part.size_bytes:
                     raise
-                # The next volume continues it.
-            async for _ in pieces:
-                pass  # What was here already.
+                # The rest of the payload is in the next volume.
+            async for _ in chunks:
+                pass  # Skip the data that was already stored.
 
     async def _pieces(
         self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
@@ -373,15 +397,17 @@ class Importer:
         second_pass: SecondPass,
         result: controller_pb2.ImportResult,
     ) -> None:
-        """Writes the events to the log in order, with a few proposals in progress at once."""
-        in_flight: deque[_Proposed] = deque()
+        """Appends the events to the log in order, pipelining several proposals."""
+        in_flight: deque[_ProposalTask] = deque()
         try:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
                 await self._store_blobs(content, scope)
-                wanted = (
-                    r for r in content.runs if stream_from_message(r.stream) not in self._rejected
+                accepted_runs = (
+                    run
+                    for run in content.runs
+                    if stream_from_message(run.stream) not in self._rejected
                 )
-                for runs in _batches(wanted, self._awaits_key):
+                for runs in _batch_runs(accepted_runs, self._awaits_key):
                     limit = 1 if self._awaits_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
                     while len(in_flight) >= limit:
                         await self._settle_first(in_flight, result)
@@ -393,13 +419,13 @@ class Importer:
             while in_flight:
                 await self._settle_first(in_flight, result)
         finally:
-            # The journal writes what it has received, even if nobody waits for the result.
-            await run_uninterrupted(_settle(in_flight, result))
+            # The journal commits submitted proposals even after a cancellation, so count their results.
+            await run_uninterrupted(_drain_proposals(in_flight, result))
 
     def _awaits_key(self, run: event_pb2.Run) -> bool:
-        """Tells whether this controller wrote a run with a key that its log has lost.
+        """Returns whether this controller signed `run` with a key that is missing from its own log.
 
-        Such a run is accepted only after the earlier runs, which introduce the key, are committed.
+        Such a run is accepted only after the earlier runs that introduce the key have been committed.
         """
         state, writer = self._replica.state, run.stream.controller
         return writer == state.controller and not state.keys.knows(writer, run.seal.key_id)
@@ -407,43 +433,49 @@ class Importer:
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPass, runs: Sequence[event_pb2.Run]
     ) -> CommitResult[list[_RunResult]]:
-        """Submits runs in the same way as a sync session. Leaves out those that the log already holds."""
+        """Submits runs to the journal as a sync session would, skipping runs that are already in the log."""
         state = self._replica.state
-        verified = []
+        verified_runs = []
         for run in runs:
-            received = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
-            if run.seal.sequence > received or not scope.may_hold(run.stream.domain):
-                verified.append((run, second_pass.verify_run(run), run.seal.sequence - received))
+            last_received = max(
+                state.received(stream_from_message(run.stream)), run.first_sequence - 1
+            )
+            if run.seal.sequence > last_received or not scope.may_hold(run.stream.domain):
+                verified_runs.append(
+                    (run, second_pass.verify_run(run), run.seal.sequence - last_received)
+                )
 
         def receive(proposal: Proposal) -> list[_RunResult]:
             return [
                 _RunResult(receive_on_link(proposal, scope, run, verification), new_events)
-                for run, verification, new_events in verified
+                for run, verification, new_events in verified_runs
             ]
 
         return await self._replica.journal().submit(receive)
 
     async def _settle_first(
-        self, in_flight: deque[_Proposed], result: controller_pb2.ImportResult
+        self, in_flight: deque[_ProposalTask], result: controller_pb2.ImportResult
     ) -> None:
-        """Waits for the oldest proposal in progress and counts its result. Raises the proposal's error, or
-        `ServiceError` if an earlier event was refused.
+        """Waits for the oldest in-flight proposal and adds its counts to `result`.
+
+        Raises the proposal's error, or `ServiceError` if a run depends on an event that was not applied.
         """
         # Do not await the task itself: a cancellation would also cancel the task, and its outcome would be unknown.
         await asyncio.wait({in_flight[0]})
         results = in_flight.popleft().result().value
-        _count(results, result)
-        refused = (Receipt.GAP, Receipt.NO_SPACE, Receipt.KEY_AWAITED)
-        if any(each.receipt in refused for each in results):
+        _add_counts(results, result)
+        blocking_receipts = (Receipt.GAP, Receipt.NO_SPACE, Receipt.KEY_AWAITED)
+        if any(run_result.receipt in blocking_receipts for run_result in results):
             raise ServiceError(
                 grpc.StatusCode.ABORTED,
                 "BUNDLE_INTERRUPTED",
-                "an event before the next one was refused; the events imported so far remain. Look at the "
-                "unapplied batches, and import the volume again when they are dealt with",
+                "the import stopped because some events depend on an event that could not be "
+                "applied; the events imported so far are kept. Resolve the unapplied batches, then "
+                "import the volume again",
             )
 
     async def _store_blobs(self, content: bundle_pb2.Content, scope: LinkScope) -> None:
-        """Stores blobs before the events that name them, except those of declined domains."""
+        """Stores blobs ahead of the events that reference them. Skips domains that this controller does not accept."""
         for chunk in content.values:
             domain = chunk.domain
             if not scope.may_hold(domain):
@@ -457,19 +489,21 @@ class Importer:
                 raise ServiceError(
                     grpc.StatusCode.FAILED_PRECONDITION,
                     "BUNDLE_BLOB_REJECTED",
-                    f"failed to store a blob of the bundle: {error}",
+                    f"failed to store a blob from the bundle: {error}",
                 ) from error
         await self._blobs.additions.copied()
 
     async def _acknowledge(
         self, manifest: bundle_pb2.Manifest, result: controller_pb2.ImportResult
     ) -> None:
-        """Records what the exporter and the levels above it hold."""
+        """Records which events the exporter and its ancestors have acknowledged."""
         state, durability = self._replica.state, self._replica.durability
         positions = held_positions(manifest.held, state)
-        positions |= {stream: each.last_sequence for stream, each in self._rejected.items()}
+        positions |= {stream: version.last_sequence for stream, version in self._rejected.items()}
         own_positions = {
-            s: n for s, n in positions.items() if s.origin.controller == state.controller
+            s: sequence
+            for s, sequence in positions.items()
+            if s.origin.controller == state.controller
         }
         result.events_acknowledged = sum(own_positions.values())
         await durability.advance(manifest.exporter_domain, positions)
@@ -485,15 +519,17 @@ class Importer:
         )
 
 
-async def _settle(in_flight: Iterable[_Proposed], result: controller_pb2.ImportResult) -> None:
-    """Waits until no proposal is in progress. Failed proposals have applied nothing."""
+async def _drain_proposals(
+    in_flight: Iterable[_ProposalTask], result: controller_pb2.ImportResult
+) -> None:
+    """Waits for all in-flight proposals, and adds the counts of the successful ones to `result`."""
     for task in in_flight:
         await asyncio.wait({task})
         if task.exception() is None:
-            _count(task.result().value, result)
+            _add_counts(task.result().value, result)
 
 
-def _count(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
+def _add_counts(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
     for receipt, new_events in results:
         if receipt is Receipt.TAKEN:
             result.events_applied += new_events
@@ -503,10 +539,10 @@ def _count(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -
             result.rejected_batches += 1
 
 
-async def _skip_bytes(pieces: Pieces, digest: str, stored_bytes: int) -> Pieces:
-    """Yields pieces of a payload without its first `stored_bytes` bytes (`souverix.payloads.download.Source`)."""
-    async for piece in pieces:
-        yield piece._replace(data=piece.data[max(0, stored_bytes - piece.offset) :])
+async def _skip_bytes(chunks: Pieces, digest: str, stored_bytes: int) -> Pieces:
+    """Yields a payload's chunks, skipping the first `stored_bytes` bytes so that a partial import can resume."""
+    async for chunk in chunks:
+        yield chunk._replace(data=chunk.data[max(0, stored_bytes - chunk.offset) :])
 
 
 def _classify(checker: BundleChecker, run: event_pb2.Run) -> RunStatus:
@@ -516,15 +552,15 @@ def _classify(checker: BundleChecker, run: event_pb2.Run) -> RunStatus:
         raise BundleRefused(Reason.MALFORMED, str(error)) from error
 
 
-def _batches(
+def _batch_runs(
     runs: Iterable[event_pb2.Run], starts_batch: Callable[[event_pb2.Run], bool]
 ) -> Iterator[list[event_pb2.Run]]:
-    """Groups consecutive runs that are proposed together."""
+    """Groups consecutive runs into batches of one proposal each."""
     batch: list[event_pb2.Run] = []
     size = 0
     for run in runs:
         run_bytes = run.ByteSize()
-        if batch and (size + run_bytes > PROPOSED_BYTES or starts_batch(run)):
+        if batch and (size + run_bytes > MAX_PROPOSAL_BYTES or starts_batch(run)):
             yield batch
             batch, size = [], 0
         batch.append(run)

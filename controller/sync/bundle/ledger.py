@@ -1,7 +1,6 @@
-"""Remembers the exchange of bundles with each peer: what the peer said it holds, and when files were exported and
-imported.
+"""Tracks the bundle exchange with each peer: its acknowledged positions, and the last export and import times.
 
-Losing this file does no harm: the events are exported again, and the recipient recognises them as repeated.
+Losing the ledger is harmless. Events are exported again, and the recipient ignores the duplicates.
 """
 
 from __future__ import annotations
@@ -23,27 +22,25 @@ from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
 
-#: The place of bundles and of the ledger, in the data directory.
+#: The subdirectory of the data directory that contains bundles and the ledger.
 BUNDLES_DIRECTORY = "bundles"
 
 FILE_NAME = "ledger"
 
 
-class Ledger:
-    """The ledger of one replica, in a file below `directory`. Its methods block: the file is small, and written once
-    per bundle.
-    """
+class BundleLedger:
+    """A replica's bundle ledger, stored in a small file in `directory`. All methods block."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE_NAME
         self._peers: dict[str, bundle_pb2.LedgerPeer] | None = None
 
     def peer(self, controller: str) -> bundle_pb2.LedgerPeer | None:
-        """Returns what is known of a peer, or None if no bundles were exchanged with it."""
+        """Returns a peer's ledger entry, or None if no bundles have been exchanged with it."""
         return self._loaded().get(controller)
 
     def held(self, controller: str, state: FederationState) -> dict[StreamId, int]:
-        """Returns what a peer said it holds, limited to what this log holds too."""
+        """Returns the stream positions that a peer has acknowledged, capped at the local log's positions."""
         peer = self._loaded().get(controller)
         return {} if peer is None else held_positions(peer.held, state)
 
@@ -53,39 +50,38 @@ class Ledger:
         return 0 if peer is None else peer.imported_incarnation
 
     def rejected_versions(self, controller: str) -> list[bundle_pb2.RejectedVersion]:
-        """Returns the versions of streams in a child's newest imported bundle that it must give up."""
+        """Returns the forked stream versions that a child must discard, as of its newest imported bundle."""
         peer = self._loaded().get(controller)
         return [] if peer is None else list(peer.rejected_versions)
 
     def held_payloads(self, controller: str) -> set[str]:
-        """Returns the digests of the payloads that a peer had when it made its newest imported bundle."""
+        """Returns the digests of the payloads that a peer had, as of its newest imported bundle."""
         peer = self._loaded().get(controller)
         return set() if peer is None else set(peer.held_payloads)
 
     def wanted_feeds(self) -> dict[str, feeds_pb2.WantedFeeds]:
-        """Returns the feeds that children have asked for in their newest bundles, by controller."""
+        """Returns the feeds that each child requested in its newest bundle, keyed by controller ID."""
         return {
-            id_: peer.wanted_feeds
-            for id_, peer in self._loaded().items()
+            controller: peer.wanted_feeds
+            for controller, peer in self._loaded().items()
             if peer.HasField("wanted_feeds")
         }
 
-    def known_ms(self, offered: bundle_pb2.Manifest) -> int:
-        """Returns the latest creation time of the imported bundles, in milliseconds since the epoch; 0 if there are
-        none.
+    def known_ms(self, manifest: bundle_pb2.Manifest) -> int:
+        """Returns the latest creation time of any imported bundle in Unix milliseconds, or 0 if there is none.
 
-        An earlier bundle from the exporter of `offered` is ignored: the exporter's clock may have been ahead then, and
-        be right again now.
+        An earlier bundle from the exporter of `manifest` is ignored, because that exporter's clock may have been ahead
+        and since been corrected.
         """
         created_ms = [
             peer.imported_create_time.ToMilliseconds()
             for peer in self._loaded().values()
-            if peer.controller != offered.exporter or peer.imported_counter >= offered.counter
+            if peer.controller != manifest.exporter or peer.imported_counter >= manifest.counter
         ]
         return max(created_ms, default=0)
 
     def exported(self, controller: str, now_ms: int) -> None:
-        """Records that a bundle was made for a peer."""
+        """Records that a bundle was exported for a peer."""
         self._of(controller).export_time.FromMilliseconds(now_ms)
         self._save()
 
@@ -97,15 +93,17 @@ class Ledger:
         wanted_feeds: feeds_pb2.WantedFeeds | None = None,
         rejected_versions: Iterable[bundle_pb2.RejectedVersion] = (),
     ) -> None:
-        """Records that a peer's bundle was imported, and what the peer says it holds. An older bundle never lowers
-        these positions; `rejected_versions` do.
+        """Records the import of a peer's bundle and the stream `positions` that it acknowledges.
+
+        An older bundle never lowers the recorded positions, but `rejected_versions` do.
         """
         peer = self._of(manifest.exporter)
-        known = {stream_from_message(p.stream): p.sequence for p in peer.held}
+        peer_positions = {stream_from_message(p.stream): p.sequence for p in peer.held}
         if manifest.incarnation > peer.imported_incarnation:
-            known = {}  # The peer's log was set back: it may hold less than it said before.
+            # The peer's log was rolled back, so its earlier acknowledgements are no longer valid.
+            peer_positions = {}
         elif manifest.incarnation < peer.imported_incarnation:
-            positions = {}  # A late bundle from before that restore.
+            positions = {}  # This bundle predates the peer's restore.
         version = manifest.incarnation, manifest.counter
         if version >= (peer.imported_incarnation, peer.imported_counter):
             peer.imported_incarnation, peer.imported_counter = version
@@ -119,21 +117,23 @@ class Ledger:
             peer.wanted_sboms.extend(manifest.wanted_sboms[:MAX_WANTED])
         peer.import_time.FromMilliseconds(now_ms)
         for stream, sequence in positions.items():
-            known[stream] = max(sequence, known.get(stream, 0))
-        for each in peer.rejected_versions:
-            known[stream_from_message(each.head.stream)] = each.last_sequence
+            peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
+        for rejected_version in peer.rejected_versions:
+            peer_positions[stream_from_message(rejected_version.head.stream)] = (
+                rejected_version.last_sequence
+            )
         del peer.held[:]
         peer.held.extend(
             sync_pb2.StreamPosition(stream=stream_to_message(stream), sequence=sequence)
-            for stream, sequence in sorted(known.items())
+            for stream, sequence in sorted(peer_positions.items())
         )
         self._save()
 
     def _of(self, controller: str) -> bundle_pb2.LedgerPeer:
-        loaded = self._loaded()
-        if controller not in loaded:
-            loaded[controller] = bundle_pb2.LedgerPeer(controller=controller)
-        return loaded[controller]
+        peers = self._loaded()
+        if controller not in peers:
+            peers[controller] = bundle_pb2.LedgerPeer(controller=controller)
+        return peers[controller]
 
     def _loaded(self) -> dict[str, bundle_pb2.LedgerPeer]:
         if self._peers is None:

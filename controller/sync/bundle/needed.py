@@ -1,4 +1,4 @@
-"""Finds the contents that a subtree needs: of each version that is desired there, those of its nodes' platforms."""
+"""Determines which release content a subtree needs, based on its desired versions and its nodes' platforms."""
 
 from __future__ import annotations
 
@@ -30,154 +30,179 @@ from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, release_pb2
 
-#: Nodes that are read before other tasks may run.
+#: Number of nodes to process before yielding to the event loop.
 NODES_PER_SLICE = 200
 
 
-class Content(NamedTuple):
+class ReleaseContent(NamedTuple):
     """The content of a release for one platform."""
 
     release: artifact_pb2.ArtifactSpec
     of_platform: release_pb2.PlatformContent
 
     def is_among(self, digests: Collection[str]) -> bool:
-        """Tells whether some digests name it, or its whole release."""
+        """Returns whether `digests` contains the digest of this content or of its release."""
         return self.release.digest in digests or self.of_platform.digest in digests
 
 
-class _Machine(NamedTuple):
-    """The platform of a node. Without an architecture, it may be any."""
+class _NodePlatform(NamedTuple):
+    """A node's platform. An empty architecture matches all platforms."""
 
     architecture: str = ""
     hardware_model: str = ""
 
 
-class _Wanted(NamedTuple):
+class _ReleaseRequirement(NamedTuple):
     domain: str
     component: str
     version: str
-    machine: _Machine
+    machine: _NodePlatform
 
 
-async def needed_in(state: FederationState, root_domain: str) -> list[Content]:
-    """Returns the contents of the versions that are desired in a domain and below.
+async def find_required_content(state: FederationState, root_domain: str) -> list[ReleaseContent]:
+    """Returns the release content that the subtree of `root_domain` needs.
 
-    These are the desired, assigned and previous versions of the known nodes, and the versions that policies may bring
-    to any node. A disconnected zone may have nodes that are not known here; if none is known, it gets all platforms.
+    This covers the desired, assigned and previous versions of all known nodes, and every version that a policy may roll
+    out. A disconnected zone may have nodes that are not known locally, so a domain without known nodes gets all
+    platforms.
     """
     if next(iter(state.subjects_everywhere("artifacts")), None) is None:
         return []
     supply_policy = AdmissionPolicy(state, 0)
     domains = list(state.authority.subtree_of(root_domain))
-    wanted, machines = set[_Wanted](), defaultdict[str, set[_Machine]](set)
+    requirements, platforms = set[_ReleaseRequirement](), defaultdict[str, set[_NodePlatform]](set)
     for domain in domains:
-        along, own = policies_on_path(state, domain), set[_Machine]()
-        changing = {
-            f.component for each in _targets(state, domain) for f in get_declared_versions(each)
+        inherited_policies, domain_platforms = policies_on_path(state, domain), set[_NodePlatform]()
+        changing_components = {
+            f.component
+            for target in _iter_target_revisions(state, domain)
+            for f in get_declared_versions(target)
         }
-        async for node, machine in _nodes(state, domain, supply_policy):
-            own.add(machine)
+        async for node, platform in _iter_nodes(state, domain, supply_policy):
+            domain_platforms.add(platform)
             desired = effective_state(
-                node.facts, domain, node.subject, along, supply_policy
+                node.facts, domain, node.subject, inherited_policies, supply_policy
             ).desired
             releases = node.releases() | {
                 (f.component, v) for f, v in get_declared_versions(desired).items()
             }
-            # A disconnected zone reports its steps too late. What a node runs now will be its rollback target.
+            # A disconnected zone reports rollout progress late, so include the running version, which will become the
+            # rollback target.
             releases |= {
-                (c.name, c.version) for c in node.report.actual.components if c.name in changing
+                (c.name, c.version)
+                for c in node.report.actual.components
+                if c.name in changing_components
             }
-            wanted.update(_Wanted(domain, *each, machine) for each in releases)
+            requirements.update(
+                _ReleaseRequirement(domain, *release, platform) for release in releases
+            )
         for ancestor in state.authority.path_of(domain) or (domain,):
-            machines[ancestor] |= own
-    wanted |= {
-        _Wanted(domain, declared.component, version, machine)
+            platforms[ancestor] |= domain_platforms
+    requirements |= {
+        _ReleaseRequirement(domain, declared.component, version, platform)
         for domain in domains
         for level in (
             merge_untagged_policies(policies_on_path(state, domain)).desired,
-            *_targets(state, domain),
+            *_iter_target_revisions(state, domain),
         )
         for declared, version in get_declared_versions(level).items()
-        for machine in machines[domain] or [_Machine()]
+        for platform in platforms[domain] or [_NodePlatform()]
     }
-    return _distinct(content for each in wanted for content in _contents(supply_policy, each))
+    return _deduplicate(
+        content
+        for requirement in requirements
+        for content in _resolve_content(supply_policy, requirement)
+    )
 
 
-async def payloads_for_undo(state: FederationState, root_domain: str) -> dict[str, str]:
-    """Returns the payloads that rollbacks would need in a subtree, each with the policy or node that needs it."""
-    supply_policy, wanted = AdmissionPolicy(state, 0), dict[_Wanted, str]()
+async def find_rollback_payloads(state: FederationState, root_domain: str) -> dict[str, str]:
+    """Returns the digests of the payloads needed for rollbacks in a subtree, mapped to the dependent policy or node."""
+    supply_policy, requirements = AdmissionPolicy(state, 0), dict[_ReleaseRequirement, str]()
     for domain in list(state.authority.subtree_of(root_domain)):
-        histories, machines = histories_along(state, domain), set[_Machine]()
-        if all(len(each.revisions) < 2 for each in histories):
+        histories, platforms = histories_along(state, domain), set[_NodePlatform]()
+        if all(len(history.revisions) < 2 for history in histories):
             continue
-        async for node, machine in _nodes(state, domain, supply_policy):
-            machines.add(machine)
+        async for node, platform in _iter_nodes(state, domain, supply_policy):
+            platforms.add(platform)
             for release in node.releases() if node.record.pins else ():
-                wanted[_Wanted(domain, *release, machine)] = node.subject
-        wanted |= {
-            _Wanted(domain, field.component, version, machine): history.name
+                requirements[_ReleaseRequirement(domain, *release, platform)] = node.subject
+        requirements |= {
+            _ReleaseRequirement(domain, field.component, version, platform): history.name
             for history in histories
             for revision in history.with_releases[1:]
             for field, version in get_declared_versions(revision.spec).items()
-            for machine in machines
+            for platform in platforms
         }
     return {
-        digest: user
-        for each, user in wanted.items()
-        for content in _contents(supply_policy, each)
+        digest: dependent
+        for requirement, dependent in requirements.items()
+        for content in _resolve_content(supply_policy, requirement)
         for digest in required_payloads(content.of_platform)
     }
 
 
-def declared_with(state: FederationState, digests: Collection[str]) -> list[Content]:
-    """Returns the contents that some digests name, of all releases that are known here."""
+def find_content_by_digest(
+    state: FederationState, digests: Collection[str]
+) -> list[ReleaseContent]:
+    """Returns the content of all known releases that matches any of `digests`."""
     specs = (
         ARTIFACT.read(state, domain, subject)
         for domain, subject in (state.subjects_everywhere("artifacts") if digests else ())
         if exists(state, domain, subject)
     )
-    contents = (Content(spec, each) for spec in filter(None, specs) for each in spec.platforms)
-    return _distinct(content for content in contents if content.is_among(digests))
+    contents = (
+        ReleaseContent(spec, platform)
+        for spec in filter(None, specs)
+        for platform in spec.platforms
+    )
+    return _deduplicate(content for content in contents if content.is_among(digests))
 
 
-async def _nodes(
+async def _iter_nodes(
     state: FederationState, domain: str, supply_policy: AdmissionPolicy
-) -> AsyncIterator[tuple[AssignedNode, _Machine]]:
+) -> AsyncIterator[tuple[AssignedNode, _NodePlatform]]:
     """Yields each node of a domain with its platform."""
-    for number, subject in enumerate([each.subject for each in nodes_in(state, domain)]):
-        if not number % NODES_PER_SLICE:
+    for index, subject in enumerate([node.subject for node in nodes_in(state, domain)]):
+        if not index % NODES_PER_SLICE:
             await asyncio.sleep(0)
             facts = StateScan(state)
             assignments = Assignments(facts, domain, supply_policy)
         platform = read_node_platform(facts, domain, subject)
-        yield assignments.of(subject), _Machine(platform.architecture, platform.hardware_model)
+        yield assignments.of(subject), _NodePlatform(platform.architecture, platform.hardware_model)
 
 
-def _targets(state: FederationState, domain: str) -> Iterator[StateDeclaration]:
-    """Yields the revisions that a rollout, a rollback or an approval may bring to the nodes of a domain."""
+def _iter_target_revisions(state: FederationState, domain: str) -> Iterator[StateDeclaration]:
+    """Yields the policy revisions that a rollout, rollback or approval may apply to a domain's nodes."""
     for history in histories_along(state, domain):
         if history.is_staged or history.awaits_approval:
             yield from (
-                each.spec for each in (history.latest, history.target, history.stable) if each
+                revision.spec
+                for revision in (history.latest, history.target, history.stable)
+                if revision
             )
 
 
-def _contents(supply_policy: AdmissionPolicy, wanted: _Wanted) -> Iterator[Content]:
-    domain, component, version, machine = wanted
-    # Several artifacts can declare one release, each with some of its platforms.
+def _resolve_content(
+    supply_policy: AdmissionPolicy, requirement: _ReleaseRequirement
+) -> Iterator[ReleaseContent]:
+    domain, component, version, platform = requirement
+    # A release's platforms can be split across several artifacts.
     for artifact in supply_policy.release_artifacts(domain, version, component):
         spec = artifact.write.body()
-        if not machine.architecture:
-            yield from (Content(spec, one) for one in release_contents(spec))
-        elif content := select_content(spec, release_pb2.Platform(**machine._asdict())):
-            yield Content(spec, content)
+        if not platform.architecture:
+            yield from (
+                ReleaseContent(spec, platform_content)
+                for platform_content in release_contents(spec)
+            )
+        elif content := select_content(spec, release_pb2.Platform(**platform._asdict())):
+            yield ReleaseContent(spec, content)
             break
 
 
-def _distinct(contents: Iterator[Content]) -> list[Content]:
+def _deduplicate(contents: Iterator[ReleaseContent]) -> list[ReleaseContent]:
     by_bytes = {
-        (each.release.digest, each.of_platform.SerializeToString(deterministic=True)): each
-        for each in contents
-        if each.of_platform.digest
+        (content.release.digest, content.of_platform.SerializeToString(deterministic=True)): content
+        for content in contents
+        if content.of_platform.digest
     }
     return [by_bytes[key] for key in sorted(by_bytes)]

@@ -1,7 +1,14 @@
-"""Compares the content of a bundle with this controller's own streams. If this log was set back, the bundle may hold
-more of these streams, or another version of them.
+"""Detects and repairs forked event streams during a bundle import.
 
-`controller/sync/comparing.py` does the same for a sync session.
+Invariant: a stream position identifies exactly one event across the federation. An undetected restore can violate this,
+because the restored controller reuses sequence numbers that a peer already has.
+
+Example: the parent has events 1 to 10 of a zone's stream. The zone is restored to event 7 and writes a different event
+8. The parent's next bundle reveals the rollback, so the zone starts a new incarnation. It then finds the last common
+event (7), truncates the stream there, re-appends its own event under the new incarnation, and accepts the parent's
+events 8 to 10. Each repair step restarts the replica, so the operator is asked to import the bundle again.
+
+This design is specific to Souverix. `StreamComparison` does the same for online sync sessions.
 """
 
 from __future__ import annotations
@@ -33,51 +40,53 @@ from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
 
 
-class OwnStreams:
-    """This controller's own streams in one file of its parent. Its runs must be given in order."""
+class OwnStreamChecker:
+    """Compares this controller's own streams with the copies in a parent's bundle. Runs must be added in order."""
 
     def __init__(self, replica: Replica, peer: str) -> None:
         self._replica = replica
         self._peer = peer
-        #: The last position of each stream in the file so far: sequence number and chain hash.
+        #: The last (sequence number, chain hash) seen in the bundle for each stream.
         self._heads: dict[StreamId, tuple[int, bytes]] = {}
-        #: For each stream, the file's positions at which a run ends in this log.
+        #: For each stream, the bundle's chain hashes at the positions where a local run ends.
         self._points: dict[StreamId, list[PeerPosition]] = {}
         self._unknown: set[StreamId] = set()
 
     async def check_positions(self, positions: Iterable[sync_pb2.StreamPosition]) -> None:
-        """Raises `ServiceError` if the exporter holds events of this controller that this log has lost."""
-        forgotten = 0
+        """Starts a new incarnation and raises `ServiceError` if the exporter has events that this controller
+        has lost.
+        """
+        lost_incarnation = 0
         for position in positions:
             stream = stream_from_message(position.stream)
-            is_present = stream.origin.incarnation >= self._replica.incarnation
-            if stream.origin.controller == self._replica.state.controller and is_present:
-                remote = peer_position(stream, position)
-                if not await search_log(self._replica, holds(self._replica.state, remote)):
-                    forgotten = max(forgotten, stream.origin.incarnation)
-        if forgotten:
-            await _start_incarnation(self._replica, forgotten, self._peer)
+            is_current = stream.origin.incarnation >= self._replica.incarnation
+            if stream.origin.controller == self._replica.state.controller and is_current:
+                remote_position = peer_position(stream, position)
+                if not await search_log(self._replica, holds(self._replica.state, remote_position)):
+                    lost_incarnation = max(lost_incarnation, stream.origin.incarnation)
+        if lost_incarnation:
+            await _start_incarnation(self._replica, lost_incarnation, self._peer)
 
     def covers(self, run: event_pb2.Run) -> bool:
-        """Returns whether a run belongs to an own stream."""
+        """Returns whether this controller wrote `run`."""
         return run.stream.controller == self._replica.state.controller
 
     async def take(self, run: event_pb2.Run) -> None:
-        """Processes the next run of an own stream."""
+        """Records the chain hashes of the next run in one of this controller's streams."""
         stream = stream_from_message(run.stream)
         if stream in self._unknown:
             return
         _, chain_hash = self._heads.get(stream, (0, b""))
         if not chain_hash:
-            before = run.first_sequence - 1
+            previous_sequence = run.first_sequence - 1
             local_hash = await search_log(
-                self._replica, chain_hash_at(self._replica.state, stream, before)
+                self._replica, chain_hash_at(self._replica.state, stream, previous_sequence)
             )
             chain_hash = local_hash or b""
             if not matches_seal(chain_hash, run):
                 self._unknown.add(stream)
                 return
-            self._points[stream] = [PeerPosition(stream, before, chain_hash)]
+            self._points[stream] = [PeerPosition(stream, previous_sequence, chain_hash)]
         stream_state = self._replica.state.streams.get(stream)
         for sequence, known_hash in _known_hashes(chain_hash, run):
             if stream_state is not None and stream_state.index.end_at(sequence) == sequence:
@@ -85,24 +94,25 @@ class OwnStreams:
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
 
     async def repair(self) -> None:
-        """Truncates own streams of which the file holds another version. Raises `ServiceError` if there are any: the
-        file must then be imported again.
+        """Truncates every stream that diverges from the bundle's version.
+
+        If any stream diverges, raises `ServiceError` to request that the bundle be imported again.
         """
-        state, truncated = self._replica.state, {}
+        state, truncation_points = self._replica.state, {}
         for stream, points in self._points.items():
-            last = await search_log(self._replica, last_in_common(state, points))
-            if last < min(self._heads[stream][0], state.received(stream)):
-                truncated[stream] = last
-        if truncated:
-            await _truncate(self._replica, truncated, self._peer)
+            last_common = await search_log(self._replica, last_in_common(state, points))
+            if last_common < min(self._heads[stream][0], state.received(stream)):
+                truncation_points[stream] = last_common
+        if truncation_points:
+            await _truncate(self._replica, truncation_points, self._peer)
         if self._unknown:
-            raise full_bundle_required(self._peer)
+            raise full_bundle_required_error(self._peer)
 
 
 async def repair_from_child(replica: Replica, versions: ChildVersions, child: str) -> None:
-    """Acts on the comparison with a child's volume.
+    """Repairs any forks between the local log and a child's bundle.
 
-    Raises `ServiceError` if the child's events cannot be verified, or if the file must be imported again.
+    Raises `ServiceError` if the child's events cannot be verified, or if the bundle must be imported again.
     """
     search = versions.compare()
     reply: Any = None
@@ -118,7 +128,7 @@ async def repair_from_child(replica: Replica, versions: ChildVersions, child: st
     except StopIteration as done:
         result: ForkResult = done.value
     except PeerError as error:
-        raise _contradicted(f"the bundle of {child} was not imported: {error}") from error
+        raise _chain_conflict_error(f"failed to import the bundle from {child}: {error}") from error
     if result.forgotten_incarnation:
         await _start_incarnation(replica, result.forgotten_incarnation, child)
     if result.here:
@@ -126,9 +136,9 @@ async def repair_from_child(replica: Replica, versions: ChildVersions, child: st
 
 
 async def drop_rejected_versions(replica: Replica, manifest: bundle_pb2.Manifest) -> None:
-    """Truncates the streams whose version the parent has rejected.
+    """Truncates the streams whose local version the parent has rejected.
 
-    Raises `ServiceError` if there are any: the file must then be imported again.
+    If there are any, raises `ServiceError` to request that the bundle be imported again.
     """
     parent = manifest.exporter
     try:
@@ -136,28 +146,33 @@ async def drop_rejected_versions(replica: Replica, manifest: bundle_pb2.Manifest
             replica, rejected_by_parent(replica.state, manifest.rejected_versions)
         )
     except PeerError as error:
-        raise _contradicted(f"the bundle of {parent} was not imported: {error}") from error
+        raise _chain_conflict_error(
+            f"failed to import the bundle from {parent}: {error}"
+        ) from error
     if streams:
         await _truncate(replica, streams, parent)
 
 
-def full_bundle_required(peer: str) -> ServiceError:
-    """Returns the error for a bundle that begins after the point where two versions of a stream diverge."""
-    return _contradicted(
-        f"{peer} holds another version of what this controller wrote, and its bundle does not show where the two "
-        "diverge. Nothing was imported; export it again with --full"
+def full_bundle_required_error(peer: str) -> ServiceError:
+    """Builds the error for a bundle that starts after the point at which a stream forked."""
+    return _chain_conflict_error(
+        f"{peer} has a different version of this controller's events, and the bundle does not include "
+        "the point where the versions diverge. Nothing was imported; export the bundle again with "
+        "--full"
     )
 
 
-def _contradicted(message: str) -> ServiceError:
+def _chain_conflict_error(message: str) -> ServiceError:
     return ServiceError(grpc.StatusCode.FAILED_PRECONDITION, "BUNDLE_CHAIN_CONTRADICTED", message)
 
 
-async def _start_incarnation(replica: Replica, forgotten: int, peer: str) -> NoReturn:
+async def _start_incarnation(replica: Replica, lost_incarnation: int, peer: str) -> NoReturn:
     try:
-        await replica.handle_log_rollback(forgotten, peer)
+        await replica.handle_log_rollback(lost_incarnation, peer)
     except JournalClosed:
-        _refuse("Its exporter holds more of what this controller wrote than the log does")
+        _raise_log_rolled_back(
+            "the exporter has events from this controller that are missing from the local log"
+        )
 
 
 async def _truncate(
@@ -167,11 +182,13 @@ async def _truncate(
     # The commit restarts this replica, which closes the journal.
     with suppress(JournalClosed, WriteOutcomeUnknown):
         await journal.submit(lambda proposal: truncate(proposal, streams, peer, adopted_offset))
-    _refuse("It holds another version of some events, which replaces the one here")
+    _raise_log_rolled_back(
+        "the bundle contains a different version of some events, which replaces the local version"
+    )
 
 
 def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:
-    """Returns the numbers and chain hashes of a run's events; only that of the last one if events were removed."""
+    """Yields (sequence number, chain hash) for each event in a run, or only for the last if the run was pruned."""
     if REMOVED in run.events:
         yield run.seal.sequence, run.seal.chain_hash
         return
@@ -180,10 +197,10 @@ def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, 
         yield sequence, chain_hash
 
 
-def _refuse(reason: str) -> NoReturn:
+def _raise_log_rolled_back(reason: str) -> NoReturn:
     raise ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
         "LOG_ROLLED_BACK",
-        f"{reason}: a log had been set back to an earlier copy. That is put right now, which takes some seconds; "
-        "import the bundle again then",
+        f"log rollback detected: {reason}. The log is being repaired; import the bundle again in a "
+        "few seconds",
     )

@@ -1,4 +1,4 @@
-"""Decides which payloads an export contains: those that the recipient's nodes need, and those that somebody names."""
+"""Selects the payloads for an export: those that the recipient's nodes need, plus any that the user requests."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from dataclasses import dataclass, field
 
 from controller.fleet.supply.platforms import required_payloads
 from controller.replica.owners import ContentClaim
-from controller.sync.bundle.needed import Content
+from controller.sync.bundle.needed import ReleaseContent
 from federation.errors import NotFound
 from souverix.payloads.errors import PayloadAbsent, PayloadError
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import payload_pb2, release_pb2
 
-#: Leaves out all payloads that are not named.
+#: As an exclusion, omits all payloads except the explicitly requested ones.
 ALL = "all"
 
 
 @dataclass(slots=True)
-class PayloadChoice:
-    """The payloads of an export, and those that its recipient needs but this controller lacks."""
+class PayloadSelection:
+    """The payloads included in an export, and the required payloads that are unavailable."""
 
     included: list[payload_pb2.Payload] = field(default_factory=list)
     lacking: list[payload_pb2.Payload] = field(default_factory=list)
-    #: The owners in the recipient's subtree, also of payloads that it has already.
+    #: Ownership records for the recipient's subtree, including those for payloads that the recipient already has.
     owners: list[ContentClaim] = field(default_factory=list)
     #: The images to which the payloads belong.
     images: list[release_pb2.ImagePayloads] = field(default_factory=list)
-    #: Digests of the included payloads that are packs of advisories.
+    #: Digests of the included payloads that are advisory packs.
     feed_packs: list[str] = field(default_factory=list)
 
     @property
@@ -36,16 +36,16 @@ class PayloadChoice:
         return sum(payload.size_bytes for payload in self.included)
 
 
-def payloads_in(contents: Iterable[Content]) -> set[str]:
-    """Returns the digests of all payloads that some contents consist of."""
+def collect_payload_digests(contents: Iterable[ReleaseContent]) -> set[str]:
+    """Returns the digests of all payloads in `contents`."""
     return {digest for content in contents for digest in required_payloads(content.of_platform)}
 
 
-def images_of(
-    contents: Iterable[Content], choice: PayloadChoice
+def select_images(
+    contents: Iterable[ReleaseContent], choice: PayloadSelection
 ) -> list[release_pb2.ImagePayloads]:
-    """Returns the images among some contents of which an export has a payload, or lacks one."""
-    chosen = {payload.digest for payload in (*choice.included, *choice.lacking)}
+    """Returns the container images in `contents` that have an included or missing payload in `choice`."""
+    selected_digests = {payload.digest for payload in (*choice.included, *choice.lacking)}
     images = {
         (release.digest, content.digest): release_pb2.ImagePayloads(
             digest=release.digest,
@@ -54,35 +54,48 @@ def images_of(
             release=f"{release.component} {release.version}",
         )
         for release, content in contents
-        if content.image_id and not chosen.isdisjoint(required_payloads(content))
+        if content.image_id and not selected_digests.isdisjoint(required_payloads(content))
     }
     return list(images.values())
 
 
-async def choose(
-    payloads: Payloads, needed: Collection[str], named: Collection[str], left_out: Collection[str]
-) -> PayloadChoice:
-    """Returns what to export, by digests. Needed payloads that are not here are fetched from the parent.
+async def select_payloads(
+    payloads: Payloads,
+    needed: Collection[str],
+    requested: Collection[str],
+    excluded: Collection[str],
+) -> PayloadSelection:
+    """Selects the payloads to export.
 
-    Raises `NotFound` if a named payload is not here, and `OSError`.
+    Args:
+        payloads: The local payload store.
+        needed: Digests that the recipient needs. Missing payloads are fetched from the parent if possible.
+        requested: Digests that the user explicitly asked to include.
+        excluded: Digests to omit, even if they are needed or requested.
+
+    Raises:
+        NotFound: If a requested payload is unavailable.
+        OSError: If the store cannot be read.
     """
-    choice, may_fetch = PayloadChoice(), True
-    for digest in sorted({*named, *needed} - set(left_out)):
+    choice, may_fetch = PayloadSelection(), True
+    for digest in sorted({*requested, *needed} - set(excluded)):
         payload = await payloads.stat(digest)
         if may_fetch and digest in needed and payload.state != payload_pb2.PAYLOAD_STATE_PRESENT:
-            may_fetch = await _fetch(payloads, digest)
+            may_fetch = await _try_fetch(payloads, digest)
             payload = await payloads.stat(digest)
         if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT and payload.size_bytes:
             choice.included.append(payload)
-        elif digest in named:
-            raise NotFound(f"payload {digest} is not at this controller: upload it", digest=digest)
+        elif digest in requested:
+            raise NotFound(
+                f"payload {digest} is not stored at this controller; upload it first", digest=digest
+            )
         else:
             choice.lacking.append(payload)
     return choice
 
 
-async def _fetch(payloads: Payloads, digest: str) -> bool:
-    """Tries to fetch a payload. Returns whether the next one is worth a try: each failure can take a timeout."""
+async def _try_fetch(payloads: Payloads, digest: str) -> bool:
+    """Tries to fetch a payload. Returns False if further fetches are likely to fail too, each after a timeout."""
     try:
         await payloads.fetch(digest)
     except PayloadError as error:

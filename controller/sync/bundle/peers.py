@@ -1,6 +1,4 @@
-"""The peers with which this controller exchanges bundles (its parent and its children), and which streams they may
-exchange.
-"""
+"""Resolves the peers for bundle exchange (the parent and children), and the streams shared with each."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from federation.sync.settings import PeerRole
 from souverix.formats.bundle.layout import AUDITORS
 
 
-class Scope(Protocol):
+class BundleScope(Protocol):
     """Decides which streams a controller and a peer exchange."""
 
     def is_sent(self, stream: StreamId) -> bool:
@@ -29,14 +27,14 @@ class Scope(Protocol):
 
 
 class AuditScope:
-    """What auditors receive: all audit events, and the control facts that prove them."""
+    """The scope of an audit export: all audit events, and the control events needed to verify them."""
 
     def is_sent(self, stream: StreamId) -> bool:
         """Returns whether the stream is in the audit or the control lane."""
         return stream.lane in (Lane.AUDIT, Lane.CONTROL)
 
     def may_bring(self, stream: StreamId) -> bool:
-        """Returns False: auditors deliver nothing."""
+        """Returns False, because auditors never send events."""
         return False
 
 
@@ -45,20 +43,22 @@ class BundlePeer:
     """One peer, and the streams that may be exchanged with it."""
 
     controller: str
-    #: Empty if the peer is the parent and its domain is not known here yet.
+    #: Empty if the peer is the parent and its domain is not known yet.
     domain: str
-    scope: Scope
+    scope: BundleScope
     #: A parent's version of this controller's own streams is accepted; a child's version is not.
     is_parent: bool = False
 
 
-#: Stands for everyone who verifies the audit log.
-AUDITING = BundlePeer(AUDITORS, "", AuditScope())
+#: A pseudo-peer that is the recipient of audit exports.
+AUDITOR_PEER = BundlePeer(AUDITORS, "", AuditScope())
 
 
-def peer_of(config: ControllerConfig, state: FederationState, controller: str) -> BundlePeer:
-    """Returns the peer with that id. Raises like `link_with`."""
-    scope = link_with(config, state, controller)
+def get_bundle_peer(
+    config: ControllerConfig, state: FederationState, controller: str
+) -> BundlePeer:
+    """Returns the peer with the given controller ID. Raises the same errors as `get_link_scope`."""
+    scope = get_link_scope(config, state, controller)
     return BundlePeer(controller, scope.peer_domain, scope, scope.peer_role is PeerRole.PARENT)
 
 
@@ -73,7 +73,7 @@ def resolve_peer_id(config: ControllerConfig, state: FederationState, name: str)
     return next((controller for controller, domain in domains.items() if domain == name), name)
 
 
-def link_with(config: ControllerConfig, state: FederationState, controller: str) -> LinkScope:
+def get_link_scope(config: ControllerConfig, state: FederationState, controller: str) -> LinkScope:
     """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a retired child."""
     if reason := retirement_message(state, state.authority.domain_served_by(controller) or ""):
         raise WrongState(reason, controller=controller)
@@ -84,10 +84,10 @@ def link_with(config: ControllerConfig, state: FederationState, controller: str)
     else:
         children = child_controllers(config, state)
         if controller not in children:
-            known = sorted([*children, *([config.parent.controller] if config.parent else [])])
+            peer_ids = sorted([*children, *([config.parent.controller] if config.parent else [])])
             raise NotFound(
-                f"{controller[:63]!r} is neither the parent nor a child of this controller; bundles are exchanged with "
-                f"{', '.join(known) or 'nobody, for it has neither'}",
+                f"{controller[:63]!r} is neither the parent nor a child of this controller; available "
+                f"peers: {', '.join(peer_ids) or 'none'}",
                 controller=controller[:63],
             )
         role, domain = PeerRole.CHILD, children[controller]

@@ -1,7 +1,7 @@
-"""Decides which SBOMs of artifacts an export contains, and which ones it asks its recipient for.
+"""Selects the artifact SBOMs to include in an export, and those to request from the recipient.
 
-A child gets the SBOMs of the payloads in the bundle, and a parent those of the artifacts that are new to it. Each also
-gets those that its last bundle has asked for.
+A child receives the SBOMs for the payloads in the bundle. A parent receives the SBOMs for artifacts that are new to it.
+Both also receive the SBOMs that they requested in their last bundle.
 """
 
 from __future__ import annotations
@@ -11,41 +11,53 @@ from typing import NamedTuple
 
 from controller.fleet.supply.platforms import release_contents, select_sbom
 from controller.sync.content.sboms import SbomExchange, may_send
-from controller.sync.content.stored_sboms import DeclaredSbom, artifacts_of, declared_sbom
+from controller.sync.content.stored_sboms import DeclaredSbom, find_declared_sbom, iter_artifacts
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import bundle_pb2
 
 
-class SbomChoice(NamedTuple):
-    """The SBOMs of an export, and those that the exporter lacks."""
+class SbomSelection(NamedTuple):
+    """The SBOMs included in an export, and the missing SBOMs that the exporter requests."""
 
     included: Collection[DeclaredSbom] = ()
     wanted: Collection[DeclaredSbom] = ()
 
 
-async def choose_sboms(
+async def select_sboms(
     exchange: SbomExchange,
     scope: LinkScope,
-    held: Mapping[StreamId, int],
+    peer_positions: Mapping[StreamId, int],
     payloads: Collection[str],
-    asked_for: Iterable[bundle_pb2.WantedSbom],
-) -> SbomChoice:
-    """Returns the choice for an export with some payloads, to a peer that has the events `held`. Raises `OSError`."""
-    asked = (declared_sbom(scope.state, each.domain, each.digest) for each in asked_for)
-    sboms = {*filter(None, asked), *_unasked(scope, held, payloads)}
+    requests: Iterable[bundle_pb2.WantedSbom],
+) -> SbomSelection:
+    """Selects the SBOMs for an export. Raises `OSError`.
+
+    Args:
+        exchange: Reads local SBOMs and fetches missing ones from connected peers.
+        scope: The domains shared with the recipient.
+        peer_positions: The last sequence number that the recipient has in each stream.
+        payloads: The digests of the payloads in the export.
+        requests: The SBOMs that the recipient requested in its last bundle.
+    """
+    requested_sboms = (
+        find_declared_sbom(scope.state, request.domain, request.digest) for request in requests
+    )
+    sboms = {*filter(None, requested_sboms), *_iter_default_sboms(scope, peer_positions, payloads)}
     included = await exchange.stored_soon(sorted(s for s in sboms if may_send(scope, s.domain)))
-    return SbomChoice(included, await exchange.wanted_from(scope))
+    return SbomSelection(included, await exchange.wanted_from(scope))
 
 
-def _unasked(
-    scope: LinkScope, held: Mapping[StreamId, int], payloads: Collection[str]
+def _iter_default_sboms(
+    scope: LinkScope, peer_positions: Mapping[StreamId, int], payloads: Collection[str]
 ) -> Iterator[DeclaredSbom]:
     is_for_parent = scope.peer_role is PeerRole.PARENT
     for domain in {*scope.above, *scope.table.subtree_of(scope.link)}:
-        for write in artifacts_of(scope.state, domain):
-            is_new = write.sequence > held.get(StreamId(domain, write.origin, Lane.STATE), 0)
+        for write in iter_artifacts(scope.state, domain):
+            is_new = write.sequence > peer_positions.get(
+                StreamId(domain, write.origin, Lane.STATE), 0
+            )
             spec = write.body()
             for content in release_contents(spec):
                 reference = select_sbom(spec, content)

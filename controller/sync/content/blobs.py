@@ -1,12 +1,12 @@
-"""Transfers blobs, in chunks, beside the events that name them.
+"""Transfers blob chunks over sync sessions, separately from the events that reference them.
 
-A chunk is requested when an event that names it arrives. When a session begins, missing chunks of the present
-inventories are requested again. The event is acknowledged only when its chunks are here
-(`federation/sync/pending_acknowledgements.py`). A parent may request a chunk that a child has not delivered yet. It
-gets the answer when the chunk arrives.
+A chunk is requested when an event that references it arrives, and the event is not acknowledged until the chunk is
+stored (`federation/sync/pending_acknowledgements.py`). Each new session also requests any chunks that are missing from
+the current inventories. If the parent requests a chunk that a child has not delivered yet, the response is deferred
+until the chunk arrives.
 
-A chunk is always requested and sent for one domain, and only if that domain owns it. So an event that names the chunk
-of another domain gives no right to it, at any level.
+Every transfer is scoped to one domain, which must own the chunk. Referencing another domain's chunk in an event
+therefore never grants access to it.
 """
 
 from __future__ import annotations
@@ -42,91 +42,90 @@ from souverix.v1 import observation_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Number of chunks requested from one peer at once. They take at most 16 MiB of its memory while they wait to be sent.
+#: Maximum number of outstanding chunk requests per peer. The responses use at most 16 MiB of the peer's memory.
 MAX_IN_FLIGHT = 64
 
-#: Maximum number of chunks to request later from one peer. Only a broken peer would name more, because its store cannot
-#: hold them.
+#: Maximum number of queued chunk requests per peer. A healthy peer's store cannot contain more chunks than this.
 MAX_QUEUED = 65_536
 
-#: Maximum number of chunks that parents wait for: as many as can be requested from children.
-MAX_AWAITED = 65_536
+#: Maximum number of deferred requests from the parent. It matches the queue limit for requests to children.
+MAX_DEFERRED = 65_536
 
-#: Pause in seconds before a chunk that could not be stored is requested again. Each request transfers the chunk again.
+#: Delay before requesting a chunk again after it could not be stored. Every retry transfers the whole chunk.
 RETRY_S = 5.0
 
-#: Number of nodes whose inventories are compared with the store at once, so that other work can run in between.
+#: Number of node inventories to scan before yielding to the event loop.
 NODES_PER_BATCH = 500
 
 
 @dataclass(slots=True)
-class _Requests:
-    """The chunks that are requested from one session's peer. Dictionaries keep the order."""
+class _ChunkRequests:
+    """The chunk requests of one session. `queued` is a dictionary that serves as an ordered set."""
 
     in_flight: set[ContentClaim] = field(default_factory=set)
     queued: dict[ContentClaim, None] = field(default_factory=dict)
-    #: All chunks that this peer may deliver: being looked up, to be requested, or requested.
+    #: All chunks that this peer may still deliver, whether they are being looked up, queued or in flight.
     expected: set[ContentClaim] = field(default_factory=set)
-    #: True once all events received before this session were checked for missing chunks.
+    #: True once the events from earlier sessions have been scanned for missing chunks.
     compared: bool = False
-    #: True while nothing is requested, because the peer has used up its limit.
+    #: True while requests are paused because the peer has reached its rate limit.
     waits: bool = False
 
 
 class BlobExchange:
-    """The exchange of chunks over all sessions of one replica."""
+    """Exchanges blob chunks over all of a replica's sync sessions."""
 
     def __init__(
         self,
         replica: Replica,
         blobs: BlobStore,
         budgets: ChildBudgets,
-        note_refusal: Callable[[SessionDriver, str, DataRestricted], Awaitable[None]],
+        audit_denial: Callable[[SessionDriver, str, DataRestricted], Awaitable[None]],
     ) -> None:
         self._replica = replica
         self._blobs = blobs
         self._budgets = budgets
-        self._note_refusal = note_refusal
-        self._requests: dict[SessionDriver, _Requests] = {}
+        self._note_refusal = audit_denial
+        self._requests: dict[SessionDriver, _ChunkRequests] = {}
         self._waiters: dict[ContentClaim, set[SessionDriver]] = {}
 
     def live(self, driver: SessionDriver) -> None:
-        """Starts the exchange on a session. Requests the missing chunks of events that were received earlier."""
-        self._requests[driver] = _Requests()
-        # A failing blob disk must not end the session, which carries all other data too.
+        """Registers a new session, and requests any chunks that are missing for previously received events."""
+        self._requests[driver] = _ChunkRequests()
+        # Retry on failure, because a blob store error must not close the session that also carries events.
         driver.start_task(restart_on_failure(lambda: self._compare(driver)))
 
     def ended(self, driver: SessionDriver) -> None:
-        """Ends the exchange on a session. Chunks that are still missing are requested in the next one."""
+        """Unregisters a session. Chunks that are still missing are requested in the next session."""
         self._requests.pop(driver, None)
-        for owned in list(self._waiters):
-            self._remove_waiter(driver, owned)
+        for claim in list(self._waiters):
+            self._remove_waiter(driver, claim)
 
     def arriving(self, driver: SessionDriver, runs: Iterable[event_pb2.Run]) -> None:
-        """Delays the acknowledgement of arriving events until the chunks that they name are here."""
-        named: dict[tuple[StreamId, int], list[ContentClaim]] = {}
+        """Defers the acknowledgement of incoming events until the chunks that they reference are stored."""
+        chunks_by_event: dict[tuple[StreamId, int], list[ContentClaim]] = {}
         for run in runs:
             domain = run.stream.domain
             if run.stream.lane == int(Lane.TELEMETRY) and not (
                 self._is_restricted(domain) or self._is_foreign(driver, domain)
             ):
-                named.update(named_by(run))
+                chunks_by_event.update(referenced_chunks(run))
         requests = self._requests.get(driver)
-        if not named or requests is None:
+        if not chunks_by_event or requests is None:
             return
-        for (stream, sequence), chunks in named.items():
+        for (stream, sequence), chunks in chunks_by_event.items():
             driver.session.hold(stream, sequence, chunks)
             requests.expected.update(chunks)
-        arrived = [chunk for each in named.values() for chunk in each]
-        driver.start_task(restart_on_failure(lambda: self._look_up(driver, requests, arrived)))
+        all_chunks = [chunk for event_chunks in chunks_by_event.values() for chunk in event_chunks]
+        driver.start_task(restart_on_failure(lambda: self._look_up(driver, requests, all_chunks)))
 
     def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
-        """Answers a peer's request for chunks."""
-        wanted = [ContentClaim(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
-        spawn(self._answer(driver, want.domain, wanted), on_failure=driver.abort)
+        """Handles a chunk request from a peer."""
+        claims = [ContentClaim(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
+        spawn(self._answer(driver, want.domain, claims), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
-        """Handles a chunk from a peer, or the peer's message that it has lost the chunk."""
+        """Handles a chunk response, which contains either the data or a notice that the chunk is missing."""
         requests = self._requests.get(driver)
         if requests is not None and ContentClaim(chunk.domain, chunk.digest) in requests.in_flight:
             spawn(self._receive_chunk(driver, requests, chunk), on_failure=driver.abort)
@@ -140,46 +139,54 @@ class BlobExchange:
                 continue
             subjects = list(state.subjects_of(domain, "nodes"))
             for start in range(0, len(subjects), NODES_PER_BATCH):
-                named = {}
+                chunks_by_event = {}
                 scan = StateScan(state)
                 for subject in subjects[start : start + NODES_PER_BATCH]:
                     if not may_have_flags(state, domain, subject, HAS_BLOBS):
                         continue
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
-                        named[stream, write.sequence] = _chunks_of(domain, write.body())
+                        chunks_by_event[stream, write.sequence] = _inventory_chunks(
+                            domain, write.body()
+                        )
                 missing = await self._blobs.missing_for_owners(
-                    c for each in named.values() for c in each
+                    chunk for event_chunks in chunks_by_event.values() for chunk in event_chunks
                 )
-                lacking = set(missing)
-                for (stream, sequence), chunks in named.items():
-                    driver.session.hold(stream, sequence, [c for c in chunks if c in lacking])
+                missing_set = set(missing)
+                for (stream, sequence), chunks in chunks_by_event.items():
+                    driver.session.hold(
+                        stream, sequence, [chunk for chunk in chunks if chunk in missing_set]
+                    )
                 requests.expected.update(missing)
                 self._request(driver, requests, missing)
                 await asyncio.sleep(0)
         await self._blobs.additions.copied()
         requests.compared = True
         driver.values_compared()
-        for owned in [each for each in self._waiters if not self._may_still_arrive(each)]:
-            self._notify_waiters(sync_pb2.Chunk(**owned._asdict(), missing=True))
+        for claim in [
+            awaited_chunk
+            for awaited_chunk in self._waiters
+            if not self._may_still_arrive(awaited_chunk)
+        ]:
+            self._notify_waiters(sync_pb2.Chunk(**claim._asdict(), missing=True))
 
     async def _look_up(
-        self, driver: SessionDriver, requests: _Requests, chunks: Sequence[ContentClaim]
+        self, driver: SessionDriver, requests: _ChunkRequests, chunks: Sequence[ContentClaim]
     ) -> None:
         missing = await self._blobs.missing_for_owners(chunks)
         await self._blobs.additions.copied()
-        for owned in set(chunks).difference(missing):
-            requests.expected.discard(owned)
-            driver.value_settled(owned)
+        for claim in set(chunks).difference(missing):
+            requests.expected.discard(claim)
+            driver.value_settled(claim)
         self._request(driver, requests, missing)
 
     def _request(
-        self, driver: SessionDriver, requests: _Requests, chunks: Iterable[ContentClaim] = ()
+        self, driver: SessionDriver, requests: _ChunkRequests, chunks: Iterable[ContentClaim] = ()
     ) -> None:
-        """Requests these chunks too, as far as the limit on requested chunks allows."""
-        for owned in chunks:
-            if owned not in requests.in_flight and len(requests.queued) < MAX_QUEUED:
-                requests.queued[owned] = None
+        """Queues `chunks`, and sends as many queued requests as the in-flight and rate limits allow."""
+        for claim in chunks:
+            if claim not in requests.in_flight and len(requests.queued) < MAX_QUEUED:
+                requests.queued[claim] = None
         if requests.waits or not requests.queued:
             return
         if driver in self._requests and driver.is_child and self._has_used_limit(driver):
@@ -187,13 +194,13 @@ class BlobExchange:
             spawn(self._request_later(driver, requests), on_failure=driver.abort)
             return
         batch = list(islice(requests.queued, MAX_IN_FLIGHT - len(requests.in_flight)))
-        for owned in batch:
-            del requests.queued[owned]
+        for claim in batch:
+            del requests.queued[claim]
         requests.in_flight.update(batch)
         if driver in self._requests:
-            for domain, chunks_of_domain in groupby(batch, attrgetter("domain")):
+            for domain, domain_chunks in groupby(batch, attrgetter("domain")):
                 want = sync_pb2.WantChunks(
-                    domain=domain, digests=[each.digest for each in chunks_of_domain]
+                    domain=domain, digests=[chunk.digest for chunk in domain_chunks]
                 )
                 driver.send(sync_pb2.Frame(want_chunks=want))
 
@@ -201,30 +208,30 @@ class BlobExchange:
         waits = self._budgets.of(driver.session.peer).waits(monotonic_ms())
         return any(wait.data is Limited.BLOBS for wait in waits)
 
-    async def _request_later(self, driver: SessionDriver, requests: _Requests) -> None:
+    async def _request_later(self, driver: SessionDriver, requests: _ChunkRequests) -> None:
         await asyncio.sleep(RETRY_S)
         requests.waits = False
         self._request(driver, requests)
 
     async def _receive_chunk(
-        self, driver: SessionDriver, requests: _Requests, chunk: sync_pb2.Chunk
+        self, driver: SessionDriver, requests: _ChunkRequests, chunk: sync_pb2.Chunk
     ) -> None:
-        owned = ContentClaim(chunk.domain, chunk.digest)
-        stored = await self._store(driver, chunk)
-        requests.in_flight.discard(owned)
+        claim = ContentClaim(chunk.domain, chunk.digest)
+        is_stored = await self._store(driver, chunk)
+        requests.in_flight.discard(claim)
         self._request(driver, requests)
-        if not stored and not chunk.missing:
+        if not is_stored and not chunk.missing:
             await asyncio.sleep(RETRY_S)
-            self._request(driver, requests, [owned])
+            self._request(driver, requests, [claim])
             return
-        requests.expected.discard(owned)
-        for waiting in list(self._requests):
-            waiting.value_settled(owned)
-        if stored or not self._may_still_arrive(owned):
+        requests.expected.discard(claim)
+        for session_driver in list(self._requests):
+            session_driver.value_settled(claim)
+        if is_stored or not self._may_still_arrive(claim):
             self._notify_waiters(chunk)
 
     async def _store(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> bool:
-        """Stores a chunk and returns whether this worked. If not, events that name it stay unacknowledged."""
+        """Stores and replicates a received chunk. Returns False if it was withheld, missing or could not be stored."""
         fields = {"digest": chunk.digest, "peer": driver.session.peer}
         if chunk.kept_by:
             _log.info("blob withheld by a data policy", extra={**fields, "domain": chunk.kept_by})
@@ -248,19 +255,19 @@ class BlobExchange:
         if chunks and (restricted_by := self._restricting_domain(driver, domain)):
             await self._refuse(driver, chunks, restricted_by)
             return
-        is_foreign = self._is_foreign(driver, domain)
-        for owned in chunks:
-            # Do this before reading the store: a chunk that arrives meanwhile is then sent to the waiting parent.
-            waits = not driver.is_child and self._add_waiter(driver, owned)
-            chunk = sync_pb2.Chunk(**owned._asdict(), missing=True)
-            if not is_foreign:
+        is_out_of_scope = self._is_foreign(driver, domain)
+        for claim in chunks:
+            # Register the waiter before reading the store, so that a chunk that arrives in between is not missed.
+            is_deferred = not driver.is_child and self._add_waiter(driver, claim)
+            chunk = sync_pb2.Chunk(**claim._asdict(), missing=True)
+            if not is_out_of_scope:
                 with contextlib.suppress(BlobStoreError, OSError):
-                    chunk.data, chunk.missing = await self._blobs.get_owned(owned), False
-            if not waits or (not chunk.missing and self._remove_waiter(driver, owned)):
+                    chunk.data, chunk.missing = await self._blobs.get_owned(claim), False
+            if not is_deferred or (not chunk.missing and self._remove_waiter(driver, claim)):
                 driver.send(sync_pb2.Frame(chunk=chunk))
 
     def _is_foreign(self, driver: SessionDriver, domain: str) -> bool:
-        """Tells whether the peer is a child, and a domain is known to be neither in its subtree nor above it."""
+        """Returns whether the peer is a child and `domain` is known to be outside its subtree and ancestors."""
         is_known = self._replica.state.authority.path_of(domain) is not None
         return driver.is_child and is_known and not driver.session.shares(domain)
 
@@ -268,10 +275,10 @@ class BlobExchange:
         """Returns the domain whose data policy withholds a domain's blobs from the parent, or an empty string."""
         if driver.is_child:
             return ""
-        state, reader = self._replica.state, driver.session.peer_domain
+        state, peer_domain = self._replica.state, driver.session.peer_domain
         own_domain = self._replica.config.controller.domain
-        return restricting_domain(state, BLOBS, own_domain, reader) or restricting_domain(
-            state, BLOBS, domain, reader
+        return restricting_domain(state, BLOBS, own_domain, peer_domain) or restricting_domain(
+            state, BLOBS, domain, peer_domain
         )
 
     def _is_restricted(self, domain: str) -> bool:
@@ -282,70 +289,76 @@ class BlobExchange:
     async def _refuse(
         self, driver: SessionDriver, chunks: Sequence[ContentClaim], restricted_by: str
     ) -> None:
-        """Refuses chunks. The parent requested them before it knew the policy, or in spite of it."""
-        for owned in chunks:
-            refusal = sync_pb2.Chunk(**owned._asdict(), missing=True, kept_by=restricted_by)
-            driver.send(sync_pb2.Frame(chunk=refusal))
+        """Rejects and audits a request for chunks that a data policy withholds from the parent."""
+        for claim in chunks:
+            response = sync_pb2.Chunk(**claim._asdict(), missing=True, kept_by=restricted_by)
+            driver.send(sync_pb2.Frame(chunk=response))
         detail = (
-            f"blobs are kept in {restricted_by} by its data policy: {len(chunks)} requested chunks"
+            f"denied a request for {len(chunks)} chunks: blobs are restricted to {restricted_by} by "
+            "its data policy"
         )
         await self._note_refusal(driver, "WantChunks", DataRestricted(detail, domain=restricted_by))
 
-    def _add_waiter(self, driver: SessionDriver, owned: ContentClaim) -> bool:
-        """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""
-        has_capacity = owned in self._waiters or len(self._waiters) < MAX_AWAITED
-        if driver not in self._requests or not has_capacity or not self._may_still_arrive(owned):
+    def _add_waiter(self, driver: SessionDriver, claim: ContentClaim) -> bool:
+        """Defers the parent's request for a chunk. Returns False if the chunk cannot arrive or the limit is reached."""
+        has_capacity = claim in self._waiters or len(self._waiters) < MAX_DEFERRED
+        if driver not in self._requests or not has_capacity or not self._may_still_arrive(claim):
             return False
-        self._waiters.setdefault(owned, set()).add(driver)
+        self._waiters.setdefault(claim, set()).add(driver)
         return True
 
-    def _remove_waiter(self, driver: SessionDriver, owned: ContentClaim) -> bool:
-        """Removes a parent's wait for a chunk. Returns False if there was none."""
-        waiting = self._waiters.get(owned, set())
-        if driver not in waiting:
+    def _remove_waiter(self, driver: SessionDriver, claim: ContentClaim) -> bool:
+        """Removes a deferred request for a chunk. Returns False if there was none."""
+        waiters = self._waiters.get(claim, set())
+        if driver not in waiters:
             return False
-        waiting.discard(driver)
-        if not waiting:
-            del self._waiters[owned]
+        waiters.discard(driver)
+        if not waiters:
+            del self._waiters[claim]
         return True
 
     def _notify_waiters(self, chunk: sync_pb2.Chunk) -> None:
-        owned = ContentClaim(chunk.domain, chunk.digest)
-        for waiting in self._waiters.pop(owned, ()):
-            if restricted_by := self._restricting_domain(waiting, chunk.domain):
-                spawn(self._refuse(waiting, [owned], restricted_by), on_failure=waiting.abort)
+        claim = ContentClaim(chunk.domain, chunk.digest)
+        for waiter in self._waiters.pop(claim, ()):
+            if restricted_by := self._restricting_domain(waiter, chunk.domain):
+                spawn(self._refuse(waiter, [claim], restricted_by), on_failure=waiter.abort)
             else:
-                waiting.send(sync_pb2.Frame(chunk=chunk))
+                waiter.send(sync_pb2.Frame(chunk=chunk))
 
-    def _may_still_arrive(self, owned: ContentClaim) -> bool:
+    def _may_still_arrive(self, claim: ContentClaim) -> bool:
         """Returns whether a child may still deliver a chunk, now or after it has reconnected."""
-        if any(owned in requests.expected for requests in self._requests.values()):
+        if any(claim in requests.expected for requests in self._requests.values()):
             return True
-        compared = {
+        scanned_peers = {
             driver.session.peer for driver, requests in self._requests.items() if requests.compared
         }
-        return not compared.issuperset(child_controllers(self._replica.config, self._replica.state))
+        return not scanned_peers.issuperset(
+            child_controllers(self._replica.config, self._replica.state)
+        )
 
 
-def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[ContentClaim]]:
-    """Returns the chunks that the events of a run name. Malformed events name none; they are handled
-    when the run is accepted.
+def referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[ContentClaim]]:
+    """Returns the chunks that each event in `run` references, keyed by (stream, sequence number).
+
+    The result is empty for a malformed run, which is dealt with later when the run is validated.
     """
-    named = {}
+    chunks_by_event = {}
     try:
         stream = stream_from_message(run.stream)
         for sequence, raw in enumerate(run.events, run.first_sequence):
             event = event_pb2.Event.FromString(raw)
             if event.HasField("inventory") and event.inventory.blobs:
-                named[stream, sequence] = _chunks_of(stream.domain, event.inventory)
+                chunks_by_event[stream, sequence] = _inventory_chunks(
+                    stream.domain, event.inventory
+                )
     except (DecodeError, InvalidWrite):
         return {}
-    return named
+    return chunks_by_event
 
 
-def _chunks_of(domain: str, inventory: observation_pb2.Inventory) -> list[ContentClaim]:
-    """Returns the chunks that an inventory of a domain names. Invalid digests are left out."""
-    named = (
+def _inventory_chunks(domain: str, inventory: observation_pb2.Inventory) -> list[ContentClaim]:
+    """Returns the chunks that an inventory references, skipping invalid digests."""
+    claims = (
         ContentClaim(domain, digest) for blob in inventory.blobs for digest in chunk_digests(blob)
     )
-    return [each for each in named if each.is_valid]
+    return [claim for claim in claims if claim.is_valid]

@@ -1,7 +1,7 @@
-"""The uploaded payloads of a controller, which all its replicas keep (decision 134).
+"""Replicates uploaded payloads across a controller's replicas, so that they survive a failover.
 
-The last upload or deletion of each payload is recorded with its time, and the later one counts. Without that, a replica
-that was away would bring a deleted payload back.
+The last upload or deletion of each payload is recorded with a timestamp, and the last write wins. Without these
+tombstones, a replica that was offline would resurrect deleted payloads.
 """
 
 from __future__ import annotations
@@ -23,13 +23,16 @@ from souverix.payloads.files import PayloadStore, is_digest, name_of, on_disk
 from souverix.trust.durable_files import sync_directory, write_durably
 
 
-def deletions_first(items: Iterable[Item]) -> list[Item]:
-    """Orders changes for copying. A payload that does not fit stops those after it, and a deletion may make room."""
-    return sorted(items, key=lambda each: each.kind != CONTENT_KIND_DELETED)
+def sort_deletions_first(items: Iterable[Item]) -> list[Item]:
+    """Sorts deletions before uploads. An upload that does not fit blocks later items, and deletions free up space."""
+    return sorted(items, key=lambda item: item.kind != CONTENT_KIND_DELETED)
 
 
-class KeptPayloads(DeltaPayloads):
-    """The payloads of one replica. `records` is a directory. The methods raise `PayloadError` and `OSError`."""
+class ReplicatedPayloads(DeltaPayloads):
+    """A payload store that replicates uploads and deletions. `records` is the directory for their timestamps.
+
+    All methods can raise `PayloadError` and `OSError`.
+    """
 
     def __init__(
         self,
@@ -42,21 +45,22 @@ class KeptPayloads(DeltaPayloads):
         super().__init__(store, source, find_above, other_releases)
         self.additions = ContentFeed()
         self._records = records
-        #: Several replicas offer the same payload.
+        #: Serializes copies, because several replicas may offer the same payload.
         self._copying = asyncio.Lock()
 
     async def take(self, digest: str, source: Source) -> None:
-        """Like `Payloads.take`, and waits for the copies at other replicas."""
-        # Recorded first, so that an earlier deletion which arrives meanwhile does not count.
+        """Stores an uploaded payload and waits for it to be replicated."""
+        # Record the upload first, so that it wins over an older deletion that arrives during the transfer.
         item = await on_disk(self._record_now, CONTENT_KIND_PAYLOAD, digest)
         try:
             await super().take(digest, source)
         finally:
-            self.additions.add([item])  # Also if the caller is gone: the payload may be complete.
+            # Publish even after a cancellation, because the payload may already be complete.
+            self.additions.add([item])
         await self.additions.copied()
 
     async def delete(self, digest: str) -> None:
-        """Like `Payloads.delete`, at all replicas."""
+        """Deletes a payload and waits for the deletion to be replicated."""
         await super().delete(digest)
         self.additions.add([await on_disk(self._record_now, CONTENT_KIND_DELETED, digest)])
         await self.additions.copied()
@@ -66,11 +70,11 @@ class KeptPayloads(DeltaPayloads):
         return (await on_disk(self._last, digest)).kind == CONTENT_KIND_DELETED
 
     async def copy(self, item: Item, source: Source) -> None:
-        """Repeats an upload or a deletion of another replica, unless a later one is known."""
+        """Applies an upload or deletion from another replica, unless a newer change supersedes it."""
         async with self._copying:
-            digest, last = item.digest, await on_disk(self._last, item.digest)
-            is_later = item.change_ms > last.change_ms
-            if not is_later and CONTENT_KIND_DELETED in (item.kind, last.kind):
+            digest, last_change = item.digest, await on_disk(self._last, item.digest)
+            is_later = item.change_ms > last_change.change_ms
+            if not is_later and CONTENT_KIND_DELETED in (item.kind, last_change.kind):
                 return
             if item.kind == CONTENT_KIND_DELETED:
                 await super().delete(digest)
@@ -78,21 +82,25 @@ class KeptPayloads(DeltaPayloads):
                 try:
                     await super().take(digest, source)
                 except PayloadAbsent:
-                    return  # Its upload has failed, or it is deleted.
+                    return  # The upload failed, or the payload has been deleted.
             elif not is_later:
                 return
-            last = await on_disk(self._record, item)
-            if (item.kind, last.kind) == (CONTENT_KIND_PAYLOAD, CONTENT_KIND_DELETED):
-                await super().delete(digest)  # It was deleted here meanwhile.
-            self.additions.add([last])
+            last_change = await on_disk(self._record, item)
+            if (item.kind, last_change.kind) == (CONTENT_KIND_PAYLOAD, CONTENT_KIND_DELETED):
+                await super().delete(digest)  # The payload was deleted locally during the copy.
+            self.additions.add([last_change])
 
     def index(self) -> list[Item]:
-        """Returns the deletions, and then the kept payloads. Blocks."""
-        kept = self.store.kept()
-        recorded = filter(is_digest, (f"sha256:{path.name}" for path in self._records.glob("*")))
-        items = map(self._last, sorted({*kept, *recorded}))
-        return deletions_first(
-            each for each in items if each.kind == CONTENT_KIND_DELETED or each.digest in kept
+        """Lists all tombstones, followed by all uploaded payloads. Blocks."""
+        uploaded_digests = self.store.kept()
+        recorded_digests = filter(
+            is_digest, (f"sha256:{path.name}" for path in self._records.glob("*"))
+        )
+        items = map(self._last, sorted({*uploaded_digests, *recorded_digests}))
+        return sort_deletions_first(
+            item
+            for item in items
+            if item.kind == CONTENT_KIND_DELETED or item.digest in uploaded_digests
         )
 
     def _last(self, digest: str) -> Item:
@@ -107,9 +115,9 @@ class KeptPayloads(DeltaPayloads):
         return self._record(Item(kind=kind, digest=digest, change_ms=change_ms))
 
     def _record(self, item: Item) -> Item:
-        """Returns the change that counts now."""
-        if (last := self._last(item.digest)).change_ms >= item.change_ms:
-            return last
+        """Persists `item` if it is the newest change to its payload, and returns the newest change."""
+        if (last_change := self._last(item.digest)).change_ms >= item.change_ms:
+            return last_change
         if not self._records.exists():
             self._records.mkdir(mode=0o700, exist_ok=True)
             sync_directory(self._records.parent)

@@ -1,4 +1,4 @@
-"""Finds out whether a domain may have a payload. A payload from above has its owners there, so the parent is asked."""
+"""Authorizes a domain's access to a payload, querying the parent for the owners of payloads uploaded upstream."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from souverix.tasks import spawn
 from souverix.v1 import payload_pb2
 
 #: Asks the parent for the owners of a payload. Raises `PayloadError`.
-AskParent = Callable[[str], Awaitable[payload_pb2.GetPayloadOwnersResponse]]
+OwnerQuery = Callable[[str], Awaitable[payload_pb2.GetPayloadOwnersResponse]]
 
 #: Maximum number of concurrent queries to the parent. Each opens a connection.
 MAX_QUERIES = 16
 
 
-class PayloadRights:
-    """The rights at one replica. The root has no `ask_parent`."""
+class PayloadAuthorizer:
+    """Checks payload access at one replica. `ask_parent` is None at the root controller."""
 
     def __init__(
-        self, replica: Replica, owners: OwnerIndex, ask_parent: AskParent | None = None
+        self, replica: Replica, owners: OwnerIndex, ask_parent: OwnerQuery | None = None
     ) -> None:
         self.owners = owners
-        #: Digests of the payloads that every domain below may have: packs of advisories.
+        #: Digests of the payloads that all downstream domains may read (advisory packs).
         self.public: set[str] = set()
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
@@ -35,44 +35,47 @@ class PayloadRights:
         self._queries: dict[str, asyncio.Task[str]] = {}
 
     async def allows(self, readers: Collection[str], digest: str) -> bool:
-        """Tells whether one of some domains may have a payload, by what is known here. Raises `OSError`."""
+        """Returns whether any domain in `readers` may read a payload, based on local records. Raises `OSError`."""
         if digest in self.public:
             return True
         owners = await self.owners.of(digest)
         return can_access_content(self._state, self._own_domain, readers, digest, owners)
 
     async def check(self, readers: Collection[str], digest: str) -> None:
-        """Raises `PayloadError` unless one of some domains may have a payload; and `OSError`.
+        """Raises `PayloadError` unless a domain in `readers` may read the payload. Also raises `OSError`.
 
-        The error does not tell whether the payload exists for others.
+        The error does not reveal whether the payload exists for other domains.
         """
         if await self.allows(readers, digest):
             return
-        problem = await self.learn(digest)
+        query_error = await self.learn(digest)
         if await self.allows(readers, digest):
             return
-        if problem:
-            raise PayloadUnavailable(problem)
+        if query_error:
+            raise PayloadUnavailable(query_error)
         table = self._state.authority
-        domain = min(readers, key=lambda each: len(table.path_of(each) or ()))
+        domain = min(readers, key=lambda reader: len(table.path_of(reader) or ()))
         raise PayloadAbsent(
-            f"{digest} was not uploaded here or above for domain {domain}, and no domain above that has it declares "
-            f"it: souverixctl create payload FILE --domain {domain}"
+            f"payload {digest} has not been uploaded for domain {domain}, and no ancestor domain "
+            f"shares it through an artifact; run `souverixctl create payload FILE --domain {domain}`"
         )
 
     async def owners_within(self, domain: str, digest: str) -> list[str]:
-        """Returns the owners of a payload in a subtree, as known here. Raises `OSError`."""
+        """Returns the locally known owners of a payload in the subtree of `domain`. Raises `OSError`."""
         within = self._state.authority.is_within
         return sorted(owner for owner in await self.owners.of(digest) if within(owner, domain))
 
     async def learn(self, digest: str) -> str:
-        """Records the owners that the controllers above know. Returns why some may be missing, or an empty text."""
+        """Fetches and stores a payload's upstream owners. Returns an error message if they may be incomplete, or ""."""
         if self._ask_parent is None:
             return ""
         query = self._queries.get(digest)
         if query is None:
             if len(self._queries) >= MAX_QUERIES:
-                return f"the parent is asked about {MAX_QUERIES} payloads, as many as possible"
+                return (
+                    f"too many concurrent payload ownership queries to the parent (limit {MAX_QUERIES}); "
+                    "retry later"
+                )
             query = spawn(self._ask(self._ask_parent, digest), on_failure=None)
             self._queries[digest] = query
         return await asyncio.shield(query)
@@ -81,7 +84,7 @@ class PayloadRights:
         """Cancels the queries to the parent."""
         await cancel_and_wait(*self._queries.values())
 
-    async def _ask(self, ask_parent: AskParent, digest: str) -> str:
+    async def _ask(self, ask_parent: OwnerQuery, digest: str) -> str:
         try:
             reply = await ask_parent(digest)
             await self.owners.add(ContentClaim(domain, digest) for domain in reply.domains)

@@ -1,4 +1,4 @@
-"""Fetches payloads from the parent, by calls of their own: a large file must not delay events on the session."""
+"""Fetches payloads from the parent with dedicated RPCs, so that large files do not delay the sync session."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import grpc
 from controller.config.sections import ParentSection
 from controller.replica.replica import Replica
 from controller.sync.links import Links
-from controller.sync.strategy import strategy_of
+from controller.sync.strategy import effective_sync_strategy
 from souverix.dial.dialer import Dialer
 from souverix.payloads.download import OPTIONS, download, find_delta
 from souverix.payloads.errors import PayloadUnavailable
@@ -22,15 +22,15 @@ from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
 from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
 
-#: Longest wait for the owners of a payload, in seconds: new connections over a few satellite links, one after another.
+#: Timeout for an ownership query. It allows for connection setup over several consecutive satellite links.
 REQUEST_TIMEOUT_S = 120.0
 
-#: Once a replica has answered, the others get this many seconds more, and four times as long as it took.
-LATE_ANSWER_S = 2.0
+#: After the first replica responds, the others get this grace period plus four times the first response time.
+RESPONSE_GRACE_S = 2.0
 
 
-class PayloadsOfParent:
-    """The payloads that the parent has, or can fetch."""
+class ParentPayloadClient:
+    """A client for the parent controller's payload service."""
 
     def __init__(self, replica: Replica, links: Links, parent: ParentSection) -> None:
         self._replica = replica
@@ -39,65 +39,69 @@ class PayloadsOfParent:
         self._tls = partial(tls_to_parent, replica)
 
     async def fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
-        """Yields a payload from an offset on. `limits` are those of the link. Raises `PayloadError`."""
+        """Streams a payload from `offset`, subject to the link's `limits`. Raises `PayloadError`."""
         self._check_may_connect()
-        pieces = download(await self.addresses(), self._tls, digest, offset, limits)
-        async with aclosing(pieces):
-            async for piece in pieces:
-                yield piece
+        chunks = download(await self.addresses(), self._tls, digest, offset, limits)
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                yield chunk
 
     async def find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
-        """Names a delta (`souverix.payloads.download.FindDelta`). Raises `PayloadUnavailable`."""
+        """Asks the parent for a delta from one of `bases` to `digest`. Raises `PayloadUnavailable`."""
         self._check_may_connect()
         return await find_delta(await self.addresses(), self._tls, digest, bases)
 
     async def owners(self, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
-        """Asks which domains of this subtree own a payload. Raises `PayloadUnavailable`.
+        """Asks the parent which domains in this subtree own a payload. Raises `PayloadUnavailable`.
 
-        All replicas are asked: each knows the uploads that it has taken.
+        All of the parent's replicas are queried, because an upload may be known only to the replica that received it.
         """
         self._check_may_connect()
-        answers: list[payload_pb2.GetPayloadOwnersResponse] = []
-        problems: list[str] = []
-        began_s = time.monotonic()
+        responses: list[payload_pb2.GetPayloadOwnersResponse] = []
+        errors: list[str] = []
+        started_s = time.monotonic()
 
-        async def ask(address: str) -> None:
-            """Asks each replica that has this name. Not every IP address of a name needs to lead to one."""
+        async def query_address(address: str) -> None:
+            """Queries every replica that `address` resolves to. Unreachable IPs are ignored if another responds."""
             request = payload_pb2.GetPayloadOwnersRequest(digest=digest)
-            has_answer, has_other = False, True
+            has_response, has_more_routes = False, True
             async with Dialer(OPTIONS) as dialer:
                 try:
-                    while has_other:
+                    while has_more_routes:
                         async with await dialer.open([address], self._tls()) as connection:
                             stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
-                            answers.append(await stub.GetPayloadOwners(request))
-                        if len(answers) == 1 and not limit.expired():
-                            wait_s = LATE_ANSWER_S + 4 * (time.monotonic() - began_s)
-                            limit.reschedule(asyncio.get_running_loop().time() + wait_s)
-                        has_answer, has_other = True, dialer.refused(connection.route)
+                            responses.append(await stub.GetPayloadOwners(request))
+                        if len(responses) == 1 and not timeout.expired():
+                            wait_s = RESPONSE_GRACE_S + 4 * (time.monotonic() - started_s)
+                            timeout.reschedule(asyncio.get_running_loop().time() + wait_s)
+                        has_response, has_more_routes = True, dialer.refused(connection.route)
                 except grpc.aio.AioRpcError as error:
-                    if not has_answer:
-                        problems.append(f"{address}: {error.details()}")
+                    if not has_response:
+                        errors.append(f"{address}: {error.details()}")
 
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S) as limit:
-                await asyncio.gather(*map(ask, await self.addresses()))
+            async with asyncio.timeout(REQUEST_TIMEOUT_S) as timeout:
+                await asyncio.gather(*map(query_address, await self.addresses()))
         except TimeoutError:
-            problems.append(f"a replica of {self._parent.controller} did not answer in time")
-        problems += [answer.problem for answer in answers if answer.problem]
+            errors.append(f"a replica of {self._parent.controller} did not respond in time")
+        errors += [response.problem for response in responses if response.problem]
         return payload_pb2.GetPayloadOwnersResponse(
-            domains=sorted({domain for answer in answers for domain in answer.domains}),
-            problem=next(iter(problems), ""),
+            domains=sorted({domain for response in responses for domain in response.domains}),
+            problem=next(iter(errors), ""),
         )
 
     def _check_may_connect(self) -> None:
-        if strategy_of(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:
+        if effective_sync_strategy(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:
             raise PayloadUnavailable(
-                "this controller connects to its parent only when told to: upload the payload here"
+                "cannot fetch payloads from the parent in manual sync mode; upload the payload to "
+                "this controller"
             )
 
     async def addresses(self) -> list[str]:
-        """Returns the open session's address first: if all children ask one replica, it fetches a payload only once."""
+        """Returns the parent's addresses, starting with the one that the sync session uses.
+
+        If all children use the same replica, the parent has to fetch each payload only once.
+        """
         session, addresses = self._links.parent, self._links.parent_addresses
         if not self._replica.is_leader:
             await addresses.load()
@@ -106,7 +110,7 @@ class PayloadsOfParent:
 
 
 def tls_to_parent(replica: Replica) -> ClientTls | None:
-    """Returns the present TLS settings for a connection to the parent; None without TLS."""
+    """Returns the current TLS settings for connections to the parent, or None if TLS is disabled."""
     if replica.credentials is None:
         return None
     credentials = replica.credentials.current

@@ -1,8 +1,8 @@
-"""Fetches the SBOMs of artifacts from peers, when somebody here needs them (decision 142).
+"""Fetches artifact SBOMs from peers on demand.
 
-A controller asks its parent, and the child in whose subtree the artifact is declared. A peer that lacks the SBOM says
-so, and fetches it in turn. The request is repeated at growing intervals, and in each new session. Each session
-transfers one document at a time, and a short session stays open for it.
+A controller requests an SBOM from its parent, and from the child whose subtree declares the artifact. A peer that does
+not have the SBOM reports it as missing and starts fetching it too. Requests are retried with exponential backoff and in
+every new session. A session transfers one SBOM at a time, and stays open until the transfer has finished.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from controller.sync.child_budgets import ChildBudgets
 from controller.sync.content.blobs import MAX_IN_FLIGHT
 from controller.sync.content.stored_sboms import (
     DeclaredSbom,
-    declared_sbom,
-    lacking_chunks,
-    read_stored,
+    find_declared_sbom,
+    find_missing_chunks,
+    read_stored_sbom,
     store_chunk,
 )
 from controller.sync.driver import SessionDriver, monotonic_ms
@@ -38,80 +38,85 @@ from souverix.tasks import spawn
 
 _log = logging.getLogger(__name__)
 
-#: Missing SBOMs that are remembered. Beyond this, those that nobody has asked for the longest are forgotten.
+#: Maximum number of missing SBOMs to track. The least recently requested ones are evicted.
 MAX_WANTED = 1000
 
-#: Seconds until a peer is asked again for an SBOM. The pause doubles, up to the limit.
-FIRST_PAUSE_S = 1.0
-MAX_PAUSE_S = 300.0
+#: Initial and maximum backoff between requests for the same SBOM.
+INITIAL_BACKOFF_S = 1.0
+MAX_BACKOFF_S = 300.0
 
-#: Seconds that `stored_soon` waits for peers.
-WAIT_S = 10.0
+#: How long `wait_for_available` waits for peers.
+FETCH_WAIT_S = 10.0
 
 
-def keeping_domain(state: FederationState, holder: str, domain: str, reader: str) -> str:
-    """Returns the domain whose data policy keeps an SBOM of `domain`, stored in `holder`, from `reader`; or "".
+def sbom_restricting_domain(state: FederationState, holder: str, domain: str, reader: str) -> str:
+    """Returns the domain whose data policy withholds an SBOM from the domain `reader`, or "" if there is none.
 
-    An artifact's SBOM is a blob, and it tells what is in a payload. So either rule keeps it.
+    `domain` declares the artifact, and `holder` is the domain that stores the SBOM. An SBOM is a blob that describes a
+    payload's contents, so both blob and payload restrictions apply.
     """
-    rules = ((kind, at) for kind in (BLOBS, PAYLOADS) for at in (holder, domain))
+    rules = (
+        (kind, source_domain) for kind in (BLOBS, PAYLOADS) for source_domain in (holder, domain)
+    )
     return next(filter(None, (restricting_domain(state, *rule, reader) for rule in rules)), "")
 
 
 def may_send(scope: LinkScope, domain: str) -> bool:
-    """Tells whether the peer may get the SBOMs of a domain's artifacts."""
+    """Returns whether a domain's artifact SBOMs may be sent to the peer."""
     if scope.peer_role is PeerRole.CHILD:
         return scope.is_shared(domain)
-    return _goes_up(scope, domain, scope.peer_domain)
+    return _may_flow_upstream(scope, domain, scope.peer_domain)
 
 
-def may_ask(scope: LinkScope, domain: str) -> bool:
-    """Tells whether the peer may send the SBOMs of a domain's artifacts."""
+def may_request(scope: LinkScope, domain: str) -> bool:
+    """Returns whether a domain's artifact SBOMs may be requested from the peer."""
     if scope.peer_role is PeerRole.PARENT:
         return scope.is_shared(domain)
-    return _goes_up(scope, domain, scope.own_domain)
+    return _may_flow_upstream(scope, domain, scope.own_domain)
 
 
-def _goes_up(scope: LinkScope, domain: str, parent_domain: str) -> bool:
-    is_below = scope.is_shared(domain) and scope.table.is_within(domain, scope.link)
-    return is_below and not keeping_domain(scope.state, scope.link, domain, parent_domain)
+def _may_flow_upstream(scope: LinkScope, domain: str, parent_domain: str) -> bool:
+    is_in_subtree = scope.is_shared(domain) and scope.table.is_within(domain, scope.link)
+    return is_in_subtree and not sbom_restricting_domain(
+        scope.state, scope.link, domain, parent_domain
+    )
 
 
 @dataclass(slots=True)
-class _Peer:
-    """The transfers of one session."""
+class _PeerTransfers:
+    """The SBOM transfer state of one session."""
 
-    #: For each SBOM that was asked for: when to ask again, in monotonic seconds, and the pause before that.
+    #: For each requested SBOM, the monotonic time of the next retry and the following backoff, in seconds.
     retries: dict[DeclaredSbom, tuple[float, float]] = field(default_factory=dict)
     chunks: asyncio.Queue[sync_pb2.Chunk] = field(
         default_factory=lambda: asyncio.Queue(MAX_IN_FLIGHT)
     )
-    #: The chunks that are requested and have not arrived.
+    #: Digests of the requested chunks that have not arrived yet.
     expected: set[str] = field(default_factory=set)
     fetching: asyncio.Task[None] | None = None
     answering: asyncio.Task[None] | None = None
 
 
 class SbomExchange:
-    """The exchange of artifacts' SBOMs over all sessions of one replica."""
+    """Exchanges artifact SBOMs over all of a replica's sync sessions."""
 
     def __init__(
         self,
         replica: Replica,
         blobs: BlobStore,
         budgets: ChildBudgets,
-        note_refusal: Callable[[SessionDriver, str, DataRestricted], Awaitable[None]],
+        audit_denial: Callable[[SessionDriver, str, DataRestricted], Awaitable[None]],
     ) -> None:
         self._replica = replica
         self._blobs = blobs
         self._budgets = budgets
-        self._note_refusal = note_refusal
+        self._note_refusal = audit_denial
         self._wanted: OrderedDict[DeclaredSbom, None] = OrderedDict()
-        self._peers: dict[SessionDriver, _Peer] = {}
+        self._peers: dict[SessionDriver, _PeerTransfers] = {}
 
     async def read(self, sbom: DeclaredSbom) -> bytes | None:
-        """Like `read_stored`, but asks peers for an SBOM that is not here. Call again to repeat the request."""
-        content = await read_stored(self._replica, self._blobs, sbom)
+        """Returns a stored SBOM, or requests it from peers and returns None. Call again to retry the request."""
+        content = await read_stored_sbom(self._replica, self._blobs, sbom)
         if content is not None:
             self._forget(sbom)
             return content
@@ -124,37 +129,37 @@ class SbomExchange:
         return None
 
     async def stored_soon(self, sboms: Iterable[DeclaredSbom]) -> list[DeclaredSbom]:
-        """Returns those SBOMs that are here, or that peers send within `WAIT_S`. Raises `OSError`."""
+        """Returns the SBOMs that are stored locally or arrive within `FETCH_WAIT_S`. Raises `OSError`."""
         stored = {sbom: bool(await self.read(sbom)) for sbom in sboms}
-        fetching = [peer.fetching for peer in self._peers.values() if peer.fetching is not None]
-        if fetching and not all(stored.values()):
-            await asyncio.wait(fetching, timeout=WAIT_S)
-        return [sbom for sbom, is_here in stored.items() if is_here or await self.read(sbom)]
+        fetch_tasks = [peer.fetching for peer in self._peers.values() if peer.fetching is not None]
+        if fetch_tasks and not all(stored.values()):
+            await asyncio.wait(fetch_tasks, timeout=FETCH_WAIT_S)
+        return [sbom for sbom, is_stored in stored.items() if is_stored or await self.read(sbom)]
 
     async def wanted_from(self, scope: LinkScope) -> list[DeclaredSbom]:
-        """Returns the missing SBOMs that a peer may send. Raises `OSError`."""
-        asked = [sbom for sbom in self._wanted if may_ask(scope, sbom.domain)]
-        return [sbom for sbom in asked if await self._lacking(sbom)]
+        """Returns the missing SBOMs that can be requested from a peer. Raises `OSError`."""
+        candidates = [sbom for sbom in self._wanted if may_request(scope, sbom.domain)]
+        return [sbom for sbom in candidates if await self._lacking(sbom)]
 
     def live(self, driver: SessionDriver) -> None:
-        """Starts the exchange on a session."""
-        self._peers[driver] = _Peer()
+        """Registers a new session and requests any missing SBOMs over it."""
+        self._peers[driver] = _PeerTransfers()
         self._fetch_if_due(driver, self._wanted)
 
     def ended(self, driver: SessionDriver) -> None:
-        """Ends the exchange on a session. Chunks that have been stored are not requested again."""
+        """Unregisters a session and cancels its transfers. Stored chunks are not requested again."""
         if (peer := self._peers.pop(driver, None)) is not None:
             for task in filter(None, (peer.fetching, peer.answering)):
                 task.cancel()
 
     def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
-        """Answers a peer's request. One that comes before the last was answered is ignored."""
+        """Handles an SBOM request from a peer. It is ignored if the previous request is still being served."""
         peer = self._peers.get(driver)
         if peer is not None and (peer.answering is None or peer.answering.done()):
             peer.answering = spawn(self._answer(driver, want), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
-        """Takes a chunk that was requested, or the message that the peer has none."""
+        """Handles a chunk response, which contains either the data or a notice that the SBOM is missing."""
         peer = self._peers.get(driver)
         if peer is not None and chunk.digest in peer.expected:
             peer.expected = set() if chunk.missing else peer.expected - {chunk.digest}
@@ -167,12 +172,12 @@ class SbomExchange:
                 peer.retries.pop(sbom, None)
 
     async def _lacking(self, sbom: DeclaredSbom) -> list[str]:
-        """Returns the chunks to request. Forgets an SBOM that has arrived, or that no artifact names any more."""
-        is_declared = declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None
-        if not is_declared or await read_stored(self._replica, self._blobs, sbom) is not None:
+        """Returns the missing chunks of an SBOM. Stops tracking it if it is complete or no longer referenced."""
+        is_declared = find_declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None
+        if not is_declared or await read_stored_sbom(self._replica, self._blobs, sbom) is not None:
             self._forget(sbom)
             return []
-        return await lacking_chunks(
+        return await find_missing_chunks(
             self._blobs, (ContentClaim(sbom.domain, c) for c in sbom.chunks)
         )
 
@@ -182,7 +187,7 @@ class SbomExchange:
         retries, now_s = self._peers[driver].retries, time.monotonic()
         for sbom in sboms:
             is_due = sbom not in retries or retries[sbom][0] <= now_s
-            if is_due and may_ask(driver.session.scope, sbom.domain):
+            if is_due and may_request(driver.session.scope, sbom.domain):
                 return None if self._has_used_limit(driver) else sbom
         return None
 
@@ -198,11 +203,11 @@ class SbomExchange:
             driver.set_fetching(True)
             peer.fetching = spawn(self._fetch_all(driver, peer), on_failure=driver.abort)
 
-    async def _fetch_all(self, driver: SessionDriver, peer: _Peer) -> None:
+    async def _fetch_all(self, driver: SessionDriver, peer: _PeerTransfers) -> None:
         try:
             while (sbom := self._next_due(driver, self._wanted)) is not None:
-                _, pause_s = peer.retries.get(sbom, (0.0, FIRST_PAUSE_S))
-                peer.retries[sbom] = (time.monotonic() + pause_s, min(2 * pause_s, MAX_PAUSE_S))
+                _, delay_s = peer.retries.get(sbom, (0.0, INITIAL_BACKOFF_S))
+                peer.retries[sbom] = (time.monotonic() + delay_s, min(2 * delay_s, MAX_BACKOFF_S))
                 try:
                     await self._fetch(driver, peer, sbom)
                 except (BlobStoreError, OSError) as error:
@@ -216,7 +221,7 @@ class SbomExchange:
             peer.fetching = None
             driver.set_fetching(False)
 
-    async def _fetch(self, driver: SessionDriver, peer: _Peer, sbom: DeclaredSbom) -> None:
+    async def _fetch(self, driver: SessionDriver, peer: _PeerTransfers, sbom: DeclaredSbom) -> None:
         digests = (await self._lacking(sbom))[:MAX_IN_FLIGHT]
         if not digests:
             return
@@ -243,19 +248,27 @@ class SbomExchange:
         state, scope = self._replica.state, driver.session.scope
         digests = list(dict.fromkeys(want.digests[:MAX_IN_FLIGHT]))
         sbom = (
-            declared_sbom(state, want.domain, want.sbom) if may_send(scope, want.domain) else None
+            find_declared_sbom(state, want.domain, want.sbom)
+            if may_send(scope, want.domain)
+            else None
         )
-        answers = [sync_pb2.Chunk(digest=digest, missing=True) for digest in digests[:1]]
+        responses = [sync_pb2.Chunk(digest=digest, missing=True) for digest in digests[:1]]
         try:
             if sbom is not None and set(digests) <= set(sbom.chunks) and await self.read(sbom):
-                answers = [sync_pb2.Chunk(digest=d, data=await self._blobs.get(d)) for d in digests]
+                responses = [
+                    sync_pb2.Chunk(digest=d, data=await self._blobs.get(d)) for d in digests
+                ]
         except (BlobStoreError, OSError):
-            pass  # It is missing, and the peer asks again.
+            pass  # Report the SBOM as missing. The peer will retry.
         if not driver.is_child and (
-            kept_by := keeping_domain(state, scope.link, want.domain, scope.peer_domain)
+            restricted_by := sbom_restricting_domain(
+                state, scope.link, want.domain, scope.peer_domain
+            )
         ):
-            detail = f"the SBOMs of artifacts are kept in {kept_by} by its data policy"
-            await self._note_refusal(driver, "WantChunks", DataRestricted(detail, domain=kept_by))
-        for chunk in answers:
+            detail = f"artifact SBOMs are restricted to {restricted_by} by its data policy"
+            await self._note_refusal(
+                driver, "WantChunks", DataRestricted(detail, domain=restricted_by)
+            )
+        for chunk in responses:
             chunk.domain, chunk.sbom = want.domain, want.sbom
             driver.send(sync_pb2.Frame(chunk=chunk))

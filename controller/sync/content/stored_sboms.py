@@ -1,7 +1,7 @@
-"""Stores the SBOMs of artifacts for the domains that declare them.
+"""Stores artifact SBOMs and controls which domains can read them.
 
-Naming a digest gives no right. A domain has an SBOM here if it may have an upload of it (`content_rights.py`), or if a
-peer has sent each of its chunks for that domain. The document then counts as uploaded for the domain.
+Referencing a digest does not grant access. A domain can read an SBOM if it has access to an upload of it, or if a peer
+has sent all its chunks on behalf of that domain. In the latter case, the domain becomes an owner.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from souverix.v1 import artifact_pb2, observation_pb2
 
 
 class DeclaredSbom(NamedTuple):
-    """An SBOM, as an artifact of a domain names it. The chunks may not form it."""
+    """An artifact's reference to an SBOM. The chunk list has not been verified against the digest."""
 
     domain: str
     digest: str
@@ -31,11 +31,13 @@ class DeclaredSbom(NamedTuple):
 
     @classmethod
     def of(cls, domain: str, reference: observation_pb2.BlobRef) -> DeclaredSbom:
-        """Returns the SBOM that a reference in an artifact of a domain names."""
+        """Creates an instance from the blob reference in one of `domain`'s artifacts."""
         return cls(domain, reference.digest, tuple(chunk_digests(reference)))
 
 
-def artifacts_of(state: FederationState, domain: str) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
+def iter_artifacts(
+    state: FederationState, domain: str
+) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
     """Yields the artifacts that exist in a domain."""
     for subject in state.subjects_of(domain, "artifacts"):
         write = state.winner(Key(domain, subject, ARTIFACT))
@@ -43,9 +45,9 @@ def artifacts_of(state: FederationState, domain: str) -> Iterator[Write[artifact
             yield write
 
 
-def declared_sbom(state: FederationState, domain: str, digest: str) -> DeclaredSbom | None:
-    """Returns an SBOM that an artifact of a domain names, or None."""
-    for write in artifacts_of(state, domain) if digest else ():
+def find_declared_sbom(state: FederationState, domain: str, digest: str) -> DeclaredSbom | None:
+    """Returns the SBOM with `digest` if an artifact in `domain` references it, or None otherwise."""
+    for write in iter_artifacts(state, domain) if digest else ():
         # The digest appears literally in the event, so only events that contain it need decoding.
         if digest.encode() in write.raw:
             spec = write.body()
@@ -55,33 +57,33 @@ def declared_sbom(state: FederationState, domain: str, digest: str) -> DeclaredS
     return None
 
 
-async def lacking_chunks(blobs: BlobStore, chunks: Iterable[ContentClaim]) -> list[str]:
-    """Returns the digests of those chunks that must still be sent for their domains. Raises `OSError`."""
-    valid = [each for each in dict.fromkeys(chunks) if each.is_valid]
-    unproven = await blobs.owners.uploaded.unproven(valid)
-    missing = await blobs.missing(each.digest for each in valid)
-    return [each.digest for each in valid if each in unproven or each.digest in missing]
+async def find_missing_chunks(blobs: BlobStore, chunks: Iterable[ContentClaim]) -> list[str]:
+    """Returns the digests of the chunks that are missing or not yet owned by their domain. Raises `OSError`."""
+    claims = [claim for claim in dict.fromkeys(chunks) if claim.is_valid]
+    unproven = await blobs.owners.uploaded.unproven(claims)
+    missing = await blobs.missing(claim.digest for claim in claims)
+    return [claim.digest for claim in claims if claim in unproven or claim.digest in missing]
 
 
 async def store_chunk(blobs: BlobStore, chunk: ContentClaim, data: bytes) -> None:
-    """Stores a chunk that a peer has sent for a domain. Raises `BlobStoreError`, `OSError`."""
+    """Stores a chunk received from a peer, and records its domain as an owner. Raises `BlobStoreError`, `OSError`."""
     await blobs.put(chunk.digest, data)
     await blobs.owners.uploaded.add([chunk])
 
 
-async def read_stored(replica: Replica, blobs: BlobStore, sbom: DeclaredSbom) -> bytes | None:
-    """Returns an SBOM, or None if its domain does not have it here. Raises `OSError`.
+async def read_stored_sbom(replica: Replica, blobs: BlobStore, sbom: DeclaredSbom) -> bytes | None:
+    """Returns an SBOM's content, or None if it is not stored locally for its domain. Raises `OSError`.
 
-    Returns b"" if its chunks do not form it.
+    Returns b"" if the chunks are invalid or do not match the SBOM's digest.
     """
-    state, uploaded = replica.state, blobs.owners.uploaded
+    state, upload_owners = replica.state, blobs.owners.uploaded
     own_domain, readers = replica.config.controller.domain, state.authority.subtree_of(sbom.domain)
-    owners = await uploaded.of(sbom.digest)
-    # Without an owner it can only be the blob of a node.
+    owners = await upload_owners.of(sbom.digest)
+    # Content without an owner was not uploaded, so it can only be a blob that a node reported.
     is_uploaded = bool(owners) and can_access_content(
         state, own_domain, readers, sbom.digest, owners
     )
-    if not is_uploaded and await uploaded.unproven(
+    if not is_uploaded and await upload_owners.unproven(
         ContentClaim(sbom.domain, c) for c in sbom.chunks
     ):
         return None
@@ -92,5 +94,5 @@ async def read_stored(replica: Replica, blobs: BlobStore, sbom: DeclaredSbom) ->
     if content is not None and sha256_digest(content) != sbom.digest:
         return b""
     if content is not None and not is_uploaded:
-        await uploaded.add([ContentClaim(sbom.domain, sbom.digest)])
+        await upload_owners.add([ContentClaim(sbom.domain, sbom.digest)])
     return content

@@ -15,7 +15,7 @@ import zstandard
 
 from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
-from controller.sync.bundle.peers import AUDITING
+from controller.sync.bundle.peers import AUDITOR_PEER
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -69,7 +69,7 @@ class Tree:
             run
             for commit in self.root.commits
             for run in commit.runs
-            if AUDITING.scope.is_sent(stream_from_message(run.stream))
+            if AUDITOR_PEER.scope.is_sent(stream_from_message(run.stream))
         ]
 
     def export(

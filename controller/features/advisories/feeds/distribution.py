@@ -21,10 +21,10 @@ from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.supply.sboms.index import LiveSboms
 from controller.replica import additions
 from controller.rpc.host import Host
-from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
-from controller.sync.content.payloads import PayloadsOfParent, tls_to_parent
+from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
+from controller.sync.content.payloads import ParentPayloadClient, tls_to_parent
 from controller.sync.content.stored_sboms import DeclaredSbom
-from controller.sync.strategy import strategy_of
+from controller.sync.strategy import effective_sync_strategy
 from souverix.internal.v1.feeds_pb2 import FeedState, WantedFeeds
 from souverix.payloads.download import download
 from souverix.payloads.errors import PayloadDamaged, PayloadError, PayloadUnavailable
@@ -55,7 +55,7 @@ class Distribution:
         self._notices = 0
         self._from_parent: Fetcher | None = None
         if (section := host.config.parent) is not None:
-            find = partial(self._find_above, PayloadsOfParent(host.replica, host.links, section))
+            find = partial(self._find_above, ParentPayloadClient(host.replica, host.links, section))
             peer = Peer(f"parent {section.controller}", find, self._bring_from_above)
             self._from_parent = Fetcher(peer, feeds, host.payloads)
 
@@ -153,7 +153,7 @@ class Distribution:
 
     async def _recall(self) -> None:
         """Reads what children have asked for in bundles, before this replica has started."""
-        ledger = Ledger(self._host.config.controller.data_dir / BUNDLES_DIRECTORY)
+        ledger = BundleLedger(self._host.config.controller.data_dir / BUNDLES_DIRECTORY)
         with suppress(OSError):  # The next export tells of it.
             for child, wanted in (await asyncio.to_thread(ledger.wanted_feeds)).items():
                 if child not in self._offers.asked:
@@ -183,8 +183,8 @@ class Distribution:
             return  # A controller that syncs by a schedule does not dial in between.
         await self._from_parent.update(exchange.parent_stamp, request)
 
-    async def _find_above(self, parent: PayloadsOfParent, request: Request) -> list[str]:
-        if strategy_of(self._host.replica).mode == SYNC_MODE_MANUAL:
+    async def _find_above(self, parent: ParentPayloadClient, request: Request) -> list[str]:
+        if effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
             raise PayloadUnavailable("in the sync mode manual, only bundles bring feeds")
         await self._host.carry(0)  # While the link is closed to payloads, a question is wasted.
         return await find_packs(

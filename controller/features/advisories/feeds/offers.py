@@ -18,7 +18,7 @@ from controller.features.advisories.feeds.states import covers
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.rpc.host import Host
 from controller.rpc.services import Part
-from controller.sync.bundle.peers import peer_of
+from controller.sync.bundle.peers import get_bundle_peer
 from federation.errors import NotFound
 from souverix.internal.v1 import feeds_pb2
 from souverix.internal.v1.feeds_pb2 import FeedState
@@ -113,7 +113,7 @@ class FeedOffers(Part):
         domain = self._own_domain if controller == self._state.controller else None
         with suppress(NotFound):
             if domain is None:
-                peer = peer_of(self._replica.config, self._state, controller)
+                peer = get_bundle_peer(self._replica.config, self._state, controller)
                 domain = None if peer.is_parent else peer.domain
         is_named = (caller.principal, caller.issued_by) == (f"controller:{controller}", domain)
         if domain is None or not (is_named or self._replica.credentials is None):

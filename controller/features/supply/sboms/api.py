@@ -30,7 +30,7 @@ from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import select_nodes
 from controller.rpc.services import Part
-from controller.sync.content.stored_sboms import declared_sbom
+from controller.sync.content.stored_sboms import find_declared_sbom
 from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
 from souverix.internal.v1 import facts_pb2
@@ -169,7 +169,9 @@ class SbomQueries(Part):
         if version.component:
             # Not by the recorded artifact: a child writes the lineage, and could name one of another domain.
             path = self._state.authority.path_of(domain) or ()
-            sbom = next(filter(None, (declared_sbom(self._state, at, digest) for at in path)), None)
+            sbom = next(
+                filter(None, (find_declared_sbom(self._state, at, digest) for at in path)), None
+            )
             return await self._sboms.release_document(sbom) if sbom is not None else None
         claim = self._sboms.sbom_of(node_at.subject)
         if claim is None or claim.digest != digest:

@@ -49,7 +49,7 @@ from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.sync.content.sboms import SbomExchange
-from controller.sync.content.stored_sboms import DeclaredSbom, declared_sbom
+from controller.sync.content.stored_sboms import DeclaredSbom, find_declared_sbom
 from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY, PLACEMENT
 from federation.events.identifiers import Key
@@ -330,7 +330,7 @@ class LiveSboms:
         """Reads the SBOM of a release. Returns False while it is missing, and an artifact names it."""
         content = await self._exchange.read(sbom)
         if content is None:
-            if declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None:
+            if find_declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None:
                 return False
             del self._waiting_releases[sbom]
             return True

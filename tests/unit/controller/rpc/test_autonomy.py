@@ -17,8 +17,8 @@ from controller.features.peers.site import site_of
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.autonomy import is_bound
-from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
+from controller.sync.autonomy import is_autonomy_restricted
+from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
 from federation.errors import AuthorityError, InsufficientAutonomy
 from federation.events import aspects
 from federation.events.identifiers import Key
@@ -248,8 +248,8 @@ async def test_the_root_is_never_bound_and_takes_what_a_bound_zone_wrote(pair: P
     await pair.here.write(key, node_pb2.DesiredState(components=app("2.0")))
     await pair.top.receive_from(pair.here)
     assert key.require(pair.top.state).components["app"].target_version == "2.0"
-    assert is_bound(pair.here.replica)
-    assert not is_bound(pair.top.replica)
+    assert is_autonomy_restricted(pair.here.replica)
+    assert not is_autonomy_restricted(pair.top.replica)
 
 
 @pytest.mark.parametrize(
@@ -261,9 +261,9 @@ async def test_a_zone_that_syncs_at_intervals_is_bound_only_when_it_is_late(
     async with pair_in(tmp_path) as pair:
         await pair.declare(sync={"mode": f"SYNC_MODE_{mode}", "frequency": timedelta(seconds=60)})
         await pair.here.clock.advance(seconds=on_time_s - 2)
-        assert not is_bound(pair.here.replica)
+        assert not is_autonomy_restricted(pair.here.replica)
         await pair.here.clock.advance(seconds=4)
-        assert is_bound(pair.here.replica)
+        assert is_autonomy_restricted(pair.here.replica)
 
 
 async def test_a_new_bundle_makes_a_zone_on_time_and_an_old_one_does_not(tmp_path: Path) -> None:
@@ -271,14 +271,14 @@ async def test_a_new_bundle_makes_a_zone_on_time_and_an_old_one_does_not(tmp_pat
         here, began_ms = pair.here, wall_clock_ms()
         await pair.declare(sync={"mode": "SYNC_MODE_MANUAL"})
         await here.clock.advance(seconds=30)
-        assert not is_bound(here.replica)
+        assert not is_autonomy_restricted(here.replica)
         await pair.declare(sync={"frequency": timedelta(seconds=10)})
         await here.clock.advance(seconds=30)
-        ledger = Ledger(here.directory / BUNDLES_DIRECTORY)
+        ledger = BundleLedger(here.directory / BUNDLES_DIRECTORY)
         for made_ms, is_late in ((began_ms, True), (wall_clock_ms(), False)):
             manifest = bundle_pb2.Manifest(exporter=PARENT, create_time=timestamp(made_ms))
             ledger.imported(manifest, {}, wall_clock_ms())
-            assert is_bound(here.replica) == is_late
+            assert is_autonomy_restricted(here.replica) == is_late
 
 
 async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> None:
@@ -304,5 +304,5 @@ async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> 
             await top.receive_from(here)
             await here.clock.advance(seconds=3)
 
-        assert is_bound(here.replica)
+        assert is_autonomy_restricted(here.replica)
         assert sorted(version_of(here, node, ZONE) for node in ("n1", "n2")) == ["", "2.0"]

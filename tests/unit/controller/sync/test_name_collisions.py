@@ -17,10 +17,10 @@ from controller.fleet.facts import exists
 from controller.fleet.twin.domain import nodes_in
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
-from controller.sync.bundle.exporting import ExportOptions, exporting
-from controller.sync.bundle.importing import Importer
-from controller.sync.bundle.ledger import Ledger
-from controller.sync.bundle.peers import peer_of
+from controller.sync.bundle.exporting import ExportOptions, open_exporter
+from controller.sync.bundle.importing import BundleImporter
+from controller.sync.bundle.ledger import BundleLedger
+from controller.sync.bundle.peers import get_bundle_peer
 from federation.state.names import domains_with_collision
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
@@ -142,14 +142,14 @@ async def test_a_clash_from_before_a_restart_is_found_by_the_next_session(siblin
 async def carry(exporter: Controller, importer: Controller, directory: Path) -> int:
     """Carries all that a controller has for a neighbour there in a bundle. Returns the outcome of the import."""
     replica, now_ms = exporter.replica, int(time.time() * 1000)
-    peer = peer_of(replica.config, replica.state, importer.name)
+    peer = get_bundle_peer(replica.config, replica.state, importer.name)
     order = ExportOptions(peer, now_ms, now_ms + 3_600_000, None, None, {})
     blobs = BlobStore(directory / "values")
     payloads = Payloads(PayloadStore(directory / "payloads", 2**30), None)
-    async with exporting(replica, blobs, payloads, exporter.signer, order, directory) as export:
+    async with open_exporter(replica, blobs, payloads, exporter.signer, order, directory) as export:
         [volume] = await export.run()
-        ledger = Ledger(directory / importer.domain)
-        taking = Importer(importer.replica, blobs, payloads, ledger, None, now_ms)
+        ledger = BundleLedger(directory / importer.domain)
+        taking = BundleImporter(importer.replica, blobs, payloads, ledger, None, now_ms)
         return (await taking.run(volume, check_only=False)).outcome
 
 

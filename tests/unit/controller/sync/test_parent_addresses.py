@@ -6,7 +6,7 @@ import dataclasses
 from pathlib import Path
 
 from controller.config.sections import ListenSection
-from controller.sync.parent_addresses import RECORD
+from controller.sync.parent_addresses import RECORD_NAME
 from souverix.v1.replica_pb2 import ReplicaAddresses
 from tests.processes import free_port
 from tests.unit.controller.linked_federation import PlayedChild, tree_in
@@ -21,7 +21,7 @@ async def test_a_restarted_child_finds_a_replica_that_it_has_learned(tmp_path: P
         top.links.advertise(ReplicaAddresses(controllers=[first, second]))
         await until(lambda: zone.links.parent_addresses.current == [first, second])
         await zone.idle()
-        assert second.encode() in await zone.log.get_record(RECORD)
+        assert second.encode() in await zone.log.get_record(RECORD_NAME)
         await zone.stop()
         await top.stop()
         top.config = dataclasses.replace(top.config, listen=ListenSection(second))

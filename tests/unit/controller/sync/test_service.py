@@ -10,13 +10,13 @@ from contextlib import contextmanager
 import pytest
 
 from controller.config.upstream import SyncSection
-from controller.sync.service import MAX_REPLAYS, REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
+from controller.sync.service import MAX_REPLAYS, MIN_REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import sync_pb2
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import DEADLINE_S, until
 
-MANY = REPLAY_EVENTS + 1
+MANY = MIN_REPLAY_EVENTS + 1
 
 
 def test_a_bounded_number_of_children_replays_and_the_others_come_back_at_spread_times() -> None:
@@ -26,7 +26,7 @@ def test_a_bounded_number_of_children_replays_and_the_others_come_back_at_spread
     waits = {ReplayLimiter(replaying).try_admit("late", MANY) for _ in range(50)}
     assert len(waits) > 10
     assert all(w is not None and RETRY_AFTER_MS[0] <= w <= RETRY_AFTER_MS[1] for w in waits)
-    assert ReplayLimiter(replaying).try_admit("late", REPLAY_EVENTS - 1) is None
+    assert ReplayLimiter(replaying).try_admit("late", MIN_REPLAY_EVENTS - 1) is None
 
 
 def test_a_place_taken_over_by_a_newer_session_is_not_freed_by_the_earlier_one() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from controller.config.differences import find_config_mismatches
 from controller.config.upstream import SyncSection
-from controller.sync.autonomy import is_bound
+from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import EtagMismatch, InvalidWrite, WrongState
 from federation.writes.domains import full_autonomy
 from souverix.v1 import attention_pb2, authority_pb2, domain_pb2
@@ -52,7 +52,7 @@ async def test_a_running_zone_follows_changes_of_its_autonomy_and_its_sync(tree:
     assert (changed.record.term, changed.record.autonomy.ListFields()) == (1, [])
     await until(lambda: zone.name in top.links.schedules.next_syncs, "the first periodic sync")
     await until(lambda: zone.links.parent is None, "the end of the session")
-    assert not is_bound(zone.replica)
+    assert not is_autonomy_restricted(zone.replica)
 
     await update(top, sync=CONTINUOUS)
     await zone.clock.advance(seconds=31)
@@ -62,7 +62,7 @@ async def test_a_running_zone_follows_changes_of_its_autonomy_and_its_sync(tree:
     assert len(top.audited("souverix.v1.DomainService/ChangeAuthority")) == 2
 
     await top.stop()
-    await until(lambda: is_bound(zone.replica), "the cut")
+    await until(lambda: is_autonomy_restricted(zone.replica), "the cut")
 
 
 async def test_a_zones_own_sync_counts_until_a_call_sets_one_even_if_that_comes_in_a_bundle(

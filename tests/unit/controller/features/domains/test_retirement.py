@@ -17,7 +17,7 @@ from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
 from controller.replica.children import id_conflict_reason
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.bundle.peers import peer_of
+from controller.sync.bundle.peers import get_bundle_peer
 from controller.telemetry import catalogue
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
@@ -261,7 +261,7 @@ async def test_a_zone_that_comes_back_is_told_why_and_keeps_what_it_wrote(tree: 
     assert await nodes(zone) == ["n1"]
     assert not region.knows("zone", "meanwhile")
     with pytest.raises(WrongState, match="zone was retired"):
-        peer_of(region.config, region.state, zone.name)
+        get_bundle_peer(region.config, region.state, zone.name)
 
 
 async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tree: Tree) -> None:

@@ -20,7 +20,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.children import child_controllers
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.child_budgets import ChildBudgets
-from controller.sync.downstream import Downstream
+from controller.sync.downstream import DownstreamBatcher
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import ask_parent, grant_in
@@ -112,7 +112,7 @@ async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(
     async with enrolling(federation) as parent:
         for name in ("zone-1", "zone-2"):
             await Child().join(await token_for(parent, CONTROLLER, name=name))
-        downstream = Downstream(parent.replica.config, children(parent))
+        downstream = DownstreamBatcher(parent.replica.config, children(parent))
         spec = {"child_limits": [{"domain": "zone-1", "events_per_day": 12_345}]}
         limited = domain_pb2.UpdateDomainRequest(domain={"name": f"domains/{DOMAIN}", "spec": spec})
         await parent.stub.UpdateDomain(limited)

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from controller.replica.blobs import BlobStore
-from controller.sync.bundle.exporting import ExportOptions, exporting
-from controller.sync.bundle.importing import MAX_PROPOSALS_IN_FLIGHT, PROPOSED_BYTES
-from controller.sync.bundle.ledger import Ledger
-from controller.sync.bundle.peers import peer_of
+from controller.sync.bundle.exporting import ExportOptions, open_exporter
+from controller.sync.bundle.importing import MAX_PROPOSAL_BYTES, MAX_PROPOSALS_IN_FLIGHT
+from controller.sync.bundle.ledger import BundleLedger
+from controller.sync.bundle.peers import get_bundle_peer
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane
 from souverix.internal.v1 import bundle_pb2
@@ -60,7 +60,7 @@ def payloads_of(controller: Controller) -> Payloads:
 
 async def written_for(root: Controller, zone: Controller) -> bytes:
     """A bundle of more events than are proposed to the zone's log at once."""
-    spec = policy_pb2.PolicySpec(display_name="p" * (PROPOSED_BYTES // POLICIES_A_COMMIT))
+    spec = policy_pb2.PolicySpec(display_name="p" * (MAX_PROPOSAL_BYTES // POLICIES_A_COMMIT))
     for commit in range(COMMITS):
         subjects = [f"policies/p{commit}-{number}" for number in range(POLICIES_A_COMMIT)]
         await root.submit(
@@ -69,10 +69,10 @@ async def written_for(root: Controller, zone: Controller) -> bytes:
             ]
         )
     blobs = BlobStore(root.directory / "values")
-    peer = peer_of(root.config, root.state, zone.name)
+    peer = get_bundle_peer(root.config, root.state, zone.name)
     order = ExportOptions(peer, MADE_MS, MADE_MS + 1_000_000, None, None, {})
     payloads = payloads_of(root)
-    export = exporting(root.replica, blobs, payloads, root.signer, order, root.directory)
+    export = open_exporter(root.replica, blobs, payloads, root.signer, order, root.directory)
     async with export as exporter:
         [volume] = await exporter.run()
         return await asyncio.to_thread(volume.read_bytes)
@@ -128,7 +128,7 @@ async def test_an_import_that_its_bringer_leaves_is_on_record_and_goes_on_where_
         assert 0 < taken < COMMITS * POLICIES_A_COMMIT
         assert f" {taken} events applied" in broken_off.message
         # Until all of it is here, the peer's word of what it holds is not taken down either.
-        assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == 0
+        assert BundleLedger(zone.directory / "bundles").known_ms(OTHERS) == 0
 
         held = zone.directory / "bundles"
         await until(lambda: not list(held.glob("import-*")), "the end of the import")
@@ -139,4 +139,4 @@ async def test_an_import_that_its_bringer_leaves_is_on_record_and_goes_on_where_
         again = await result_of(brought(zone.stub, data))
         assert again.outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
         assert [record.reason for record in zone.audited(IMPORT)] == ["INTERRUPTED", "", ""]
-        assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == MADE_MS
+        assert BundleLedger(zone.directory / "bundles").known_ms(OTHERS) == MADE_MS

@@ -13,7 +13,7 @@ import pytest
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
 from controller.fleet.revisions.history import history_of
 from controller.fleet.revisions.marks import RolloutId, promoted
-from controller.sync.bundle.needed import needed_in, payloads_for_undo
+from controller.sync.bundle.needed import find_required_content, find_rollback_payloads
 from federation.events.aspects import NODE_ASSIGNMENT, ROLLOUT_MARKS
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
@@ -168,16 +168,16 @@ async def test_a_release_is_kept_while_a_revision_is_retained_or_pinned(served: 
     first = await promote(served)
     await edit(served, components=app("3.0"))
     assert f"revision {first} of {NAME}" in (await refusal(delete_artifact(served, "old")))[2]
-    assert await payloads_for_undo(state, "global") == {DIGEST: NAME}
+    assert await find_rollback_payloads(state, "global") == {DIGEST: NAME}
 
     await write(served, assignment, NODE_ASSIGNMENT.message(pins={NAME: first}))
     for minor in range(EARLIER_REVISIONS + 1):
         await promote(served)
         await edit(served, components=app(f"4.{minor}"))
     assert "nodes/n1 has version 2.0" in (await refusal(delete_artifact(served, "old")))[2]
-    assert await payloads_for_undo(state, "global") == {DIGEST: "nodes/n1"}
-    assert [each.release.digest for each in await needed_in(state, "zone")] == [DIGEST]
+    assert await find_rollback_payloads(state, "global") == {DIGEST: "nodes/n1"}
+    assert [each.release.digest for each in await find_required_content(state, "zone")] == [DIGEST]
 
     await write(served, assignment, NODE_ASSIGNMENT.message())
-    assert await payloads_for_undo(state, "global") == {}
+    assert await find_rollback_payloads(state, "global") == {}
     await delete_artifact(served, "old")

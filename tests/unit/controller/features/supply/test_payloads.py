@@ -13,7 +13,7 @@ from controller.auth.caller import Caller
 from controller.config.sections import AccessSection
 from controller.errors.exceptions import AccessDenied
 from controller.features.supply.payloads import PayloadMethods
-from controller.sync.content.payload_rights import PayloadRights
+from controller.sync.content.payload_rights import PayloadAuthorizer
 from souverix.payloads.errors import PayloadAbsent
 from souverix.payloads.files import PIECE_BYTES
 from souverix.trust.documents import sha256_digest
@@ -110,7 +110,7 @@ async def test_machines_may_read_and_operators_may_upload(
 
 
 async def test_machines_of_other_parts_of_the_tree_get_nothing(root: Controller) -> None:
-    rights = PayloadRights(root.replica, root.host.blobs.owners.uploaded)
+    rights = PayloadAuthorizer(root.replica, root.host.blobs.owners.uploaded)
     methods = PayloadMethods(
         root.replica, root.host.payloads, rights, root.host.blobs, lambda _: None
     )

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.supply.platforms import required_payloads
-from controller.sync.bundle.payloads import choose
+from controller.sync.bundle.payloads import select_payloads
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.payloads.files import PayloadStore, Piece, Pieces
@@ -145,7 +145,7 @@ async def test_an_export_has_a_fetched_payload_whose_download_ends_late(tmp_path
             await stored.stat(digest)
 
     stored, layer = Payloads(PayloadStore(tmp_path, 1 << 20), parent), sha256_digest(b"layer")
-    choice = await choose(stored, [layer], (), ())
+    choice = await select_payloads(stored, [layer], (), ())
     await stored.stop()
     assert [each.digest for each in choice.included] == [layer]
 

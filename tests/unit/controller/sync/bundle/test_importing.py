@@ -14,10 +14,10 @@ import pytest
 from controller.errors.exceptions import ServiceError
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
-from controller.sync.bundle.exporting import ExportOptions, exporting
-from controller.sync.bundle.importing import Importer
-from controller.sync.bundle.ledger import Ledger
-from controller.sync.bundle.peers import peer_of
+from controller.sync.bundle.exporting import ExportOptions, open_exporter
+from controller.sync.bundle.importing import BundleImporter
+from controller.sync.bundle.ledger import BundleLedger
+from controller.sync.bundle.peers import get_bundle_peer
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.rules.root_succession import sign_succession
@@ -67,11 +67,11 @@ class Gap:
         hands.
         """
         replica, now_ms = self.top.replica, int(time.time() * 1000) + ahead_ms
-        peer = peer_of(replica.config, replica.state, ZONE_CONTROL)
+        peer = get_bundle_peer(replica.config, replica.state, ZONE_CONTROL)
         order = ExportOptions(peer, now_ms, now_ms + DAY_MS, None, None, {})
         blobs = BlobStore(self.directory / "values")
         payloads = payloads_in(self.directory / "payloads")
-        export = exporting(replica, blobs, payloads, self.top.signer, order, self.directory)
+        export = open_exporter(replica, blobs, payloads, self.top.signer, order, self.directory)
         async with export as exporter:
             [volume] = await exporter.run()
             data = await asyncio.to_thread(volume.read_bytes)
@@ -86,10 +86,10 @@ class Gap:
 
     async def imported(self, path: Path, *, check_only: bool = False) -> int:
         """What becomes of a bundle at the zone. Raises as `Importer.run`."""
-        ledger, blobs = Ledger(self.directory / "ledger"), BlobStore(self.directory / "in")
+        ledger, blobs = BundleLedger(self.directory / "ledger"), BlobStore(self.directory / "in")
         now_ms = int(time.time() * 1000)
         payloads = payloads_in(self.directory / "payloads-in")
-        importer = Importer(self.zone.replica, blobs, payloads, ledger, None, now_ms)
+        importer = BundleImporter(self.zone.replica, blobs, payloads, ledger, None, now_ms)
         return (await importer.run(path, check_only=check_only)).outcome
 
     async def refused(self, chain: Chain | None = None) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.sync.bundle.ledger import Ledger
+from controller.sync.bundle.ledger import BundleLedger
 
 
 def test_ledger_that_cannot_be_stored_is_good_until_the_next_start(
@@ -16,11 +16,11 @@ def test_ledger_that_cannot_be_stored_is_good_until_the_next_start(
     def full(_: int) -> None:
         raise OSError(28, "No space left on device")
 
-    ledger = Ledger(tmp_path)
+    ledger = BundleLedger(tmp_path)
     with monkeypatch.context() as disk:
         disk.setattr(os, "fsync", full)
         ledger.exported("zone-control", 7)
     assert ledger.peer("zone-control")
-    assert not Ledger(tmp_path).peer("zone-control")
+    assert not BundleLedger(tmp_path).peer("zone-control")
     ledger.exported("zone-control", 8)
-    assert Ledger(tmp_path).peer("zone-control")
+    assert BundleLedger(tmp_path).peer("zone-control")

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from controller.fleet.revisions.edits import write_policy
-from controller.sync.bundle.needed import needed_in
-from controller.sync.bundle.payloads import choose, payloads_in
+from controller.sync.bundle.needed import find_required_content
+from controller.sync.bundle.payloads import collect_payload_digests, select_payloads
 from federation.errors import NotFound
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
@@ -56,7 +56,10 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 placement=facts_pb2.Placement(domain=domain, epoch=1),
                 desired_state=node_pb2.DesiredState(components=app(version)),
             )
-        assert payloads_in(await needed_in(root.replica.state, ZONE)) == {digest(0), digest(2)}
+        assert collect_payload_digests(await find_required_content(root.replica.state, ZONE)) == {
+            digest(0),
+            digest(2),
+        }
 
 
 async def test_payloads_are_named_left_out_and_missed(tmp_path: Path) -> None:
@@ -64,9 +67,11 @@ async def test_payloads_are_named_left_out_and_missed(tmp_path: Path) -> None:
     (tmp_path / "kept").mkdir()
     for number in range(3):
         (tmp_path / "kept" / digest(number)[7:]).write_bytes(b"content")
-    found = await choose(payloads, {digest(0), digest(1), digest(9)}, [digest(2)], [digest(1)])
+    found = await select_payloads(
+        payloads, {digest(0), digest(1), digest(9)}, [digest(2)], [digest(1)]
+    )
     assert [payload.digest for payload in found.included] == [digest(0), digest(2)]
     assert found.size_bytes == 14
     assert [payload.digest for payload in found.lacking] == [digest(9)]
     with pytest.raises(NotFound):
-        await choose(payloads, (), [digest(9)], ())
+        await select_payloads(payloads, (), [digest(9)], ())

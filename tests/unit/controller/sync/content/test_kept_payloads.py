@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from controller.sync.content.kept_payloads import KeptPayloads
+from controller.sync.content.kept_payloads import ReplicatedPayloads
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD
 from souverix.payloads.files import PayloadStore, Piece, Pieces, on_disk
 from souverix.trust.documents import sha256_digest
@@ -16,11 +16,11 @@ from tools.lab.waiting import until
 
 
 @pytest.fixture
-def payloads(tmp_path: Path) -> KeptPayloads:
-    return KeptPayloads(PayloadStore(tmp_path / "payloads", 100), None, tmp_path / "changes")
+def payloads(tmp_path: Path) -> ReplicatedPayloads:
+    return ReplicatedPayloads(PayloadStore(tmp_path / "payloads", 100), None, tmp_path / "changes")
 
 
-async def upload(payloads: KeptPayloads, data: bytes) -> str:
+async def upload(payloads: ReplicatedPayloads, data: bytes) -> str:
     async def source(*_: object) -> Pieces:
         yield Piece(0, data, len(data))
 
@@ -28,14 +28,14 @@ async def upload(payloads: KeptPayloads, data: bytes) -> str:
     return sha256_digest(data)
 
 
-async def test_the_index_begins_with_the_deletions(payloads: KeptPayloads) -> None:
+async def test_the_index_begins_with_the_deletions(payloads: ReplicatedPayloads) -> None:
     digests = [await upload(payloads, data) for data in (b"one", b"two")]
     await payloads.delete(max(digests))
     assert [each.kind for each in payloads.index()] == [CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD]
 
 
 async def test_a_payload_that_is_offered_during_its_deletion_stays_deleted(
-    payloads: KeptPayloads, monkeypatch: pytest.MonkeyPatch
+    payloads: ReplicatedPayloads, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest, is_copying = await upload(payloads, b"one"), asyncio.Event()
     [offered] = payloads.index()

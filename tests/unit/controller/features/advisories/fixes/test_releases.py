@@ -255,7 +255,7 @@ async def test_the_limit_holds_in_a_zone_that_has_never_run_the_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(releases, "FETCH_S", 60.0)
-    monkeypatch.setattr(sboms, "WAIT_S", 60.0)
+    monkeypatch.setattr(sboms, "FETCH_WAIT_S", 60.0)
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
