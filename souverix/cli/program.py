@@ -30,35 +30,41 @@ SECTIONS = {
         "wait": ("verbs:wait", "Wait until a resource meets a condition."),
     },
     "The fleet as files": {
-        "export": ("commands.fleet_files:export", "Write the declared resources to files."),
+        "export": (
+            "commands.fleet_files:export",
+            "Export resources to files for use with `apply`.",
+        ),
         "diff": ("commands.fleet_files:diff", "Show what `apply` would change, field by field."),
         "apply": ("commands.fleet_files:apply", "Make the fleet match the files in a directory."),
     },
     "Operations": {
         "rollout": (
             "commands.fleet.rollouts:group",
-            "Follow, approve, pause and undo rollouts.",
+            "Monitor, approve, pause and undo rollouts.",
         ),
         "command": ("commands.fleet.commands:group", "Send commands to nodes."),
-        "logs": ("commands.tunnels.verbs:logs", "Print a log of a node."),
-        "port-forward": ("commands.tunnels.verbs:port_forward", "Reach a local port of a node."),
+        "logs": ("commands.tunnels.verbs:logs", "Print a node's logs."),
+        "port-forward": (
+            "commands.tunnels.verbs:port_forward",
+            "Forward a local port to a port on a node.",
+        ),
         "federation": (
             "commands.federation.signing_keys:group",
-            "Show the federation, and manage its authority and keys.",
+            "Inspect the federation and manage its authority and signing keys.",
         ),
         "bundle": (
             "commands.federation.bundle_inspection:group",
-            "Sync by file with a controller that has no link.",
+            "Sync air-gapped controllers using bundle files.",
         ),
         "backup": (
             "commands.federation.backup:group",
-            "Create and verify backups of a controller.",
+            "Create and verify controller backups.",
         ),
     },
     "Security": {
         "auth": (
             "commands.trust.access:group",
-            "Show who you are and what you may do, or sign in.",
+            "Sign in, and inspect your identity and permissions.",
         ),
         "pki": ("commands.trust.pki:group", "Issue and revoke certificates, and approve machines."),
         "audit": ("commands.federation.audit:group", "Export and verify the audit log."),
@@ -66,17 +72,17 @@ SECTIONS = {
     "This program": {
         "config": (
             "commands.config:group",
-            "Choose and change contexts: controllers, and your credentials for them.",
+            "Manage contexts (controller addresses and credentials).",
         ),
         "console": (".console.verbs:console", "Show the fleet in a browser."),
-        "doctor": ("commands.diagnosis:doctor", "Find out why a controller cannot be used."),
+        "doctor": ("commands.diagnosis:doctor", "Diagnose problems connecting to a controller."),
         "support-bundle": (
             "commands.diagnosis:support_bundle",
-            "Write a file for helpers, without secrets.",
+            "Collect diagnostics into an archive, with secrets redacted.",
         ),
         "completion": (
             "commands.shell_completion:completion",
-            "Print the completion script of a shell.",
+            "Print a shell completion script.",
         ),
     },
 }

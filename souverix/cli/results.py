@@ -35,7 +35,7 @@ _STYLES = {
     },
     "red": {
         "DISCONNECTED", "FAILED", "QUARANTINED", "EXPIRED", "REJECTED", "INDETERMINATE", "DENIED",
-        "CANCELLED", "UNSIGNED", "UNVERIFIABLE", "UNVERIFIED", "faulty", "HIGH", "CRITICAL",
+        "CANCELLED", "UNSIGNED", "UNVERIFIABLE", "UNVERIFIED", "corrupt", "HIGH", "CRITICAL",
     },
 }  # fmt: skip
 _STYLE_OF = {word: style for style, words in _STYLES.items() for word in words}

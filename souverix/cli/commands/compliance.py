@@ -70,7 +70,7 @@ def build_node_list_request(
     domain: str,
     subtree: bool,
     condition: str,
-    selected: Mapping[str, Any],
+    selection: Mapping[str, Any],
 ) -> node_pb2.ListNodesRequest:
     """Builds the request for the node list that follows a domain summary table.
 
@@ -79,7 +79,7 @@ def build_node_list_request(
         domain: The ID of the selected domain.
         subtree: Whether to include the nodes of its subdomains.
         condition: A filter expression to combine with the user's node filter.
-        selected: The values of the options defined in `projections`.
+        selection: The values of the options defined in `projections`.
     """
     return node_pb2.ListNodesRequest(
         domain=domain,
@@ -88,9 +88,9 @@ def build_node_list_request(
             candidate.id == domain and candidate.HasField("cluster_summary")
             for candidate in domains.domains
         ),
-        filter=" AND ".join(filter(None, (selected["node_filter"], condition))),
+        filter=" AND ".join(filter(None, (selection["node_filter"], condition))),
         read_mask=NODE_FIELDS,
-        as_of_time=selected["as_of_time"],
+        as_of_time=selection["as_of_time"],
     )
 
 
@@ -102,7 +102,7 @@ def build_node_list_request(
 @listing.options(of_nodes=True)
 @options.limit_option
 def get_compliance(
-    session: Session, target: str, domain: str | None, limit: int, **selected: Any
+    session: Session, target: str, domain: str | None, limit: int, **selection: Any
 ) -> None:
     """Summarize compliance for a domain and its subdomains, and list the nodes that violate a rule or whose compliance
     is unknown.
@@ -115,8 +115,8 @@ def get_compliance(
     souverixctl get compliance region-a --policy base --tag lab
     """
     domain = projections.resolve_target(target, domain).removeprefix("domains/")
-    domains = fetch_domains(session, domain, limit, **selected)
-    request = build_node_list_request(domains, domain, True, NONCOMPLIANT_FILTER, selected)
+    domains = fetch_domains(session, domain, limit, **selection)
+    request = build_node_list_request(domains, domain, True, NONCOMPLIANT_FILTER, selection)
     request.order_by = "compliance_score"
     reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:

@@ -151,11 +151,11 @@ def _download_release(session: Session, digest: str, release: str) -> ReleaseFil
     with TemporaryFile() as file:
         try:
             download_payload(session, digest, file)
-        except Refused as refused:
+        except Refused as error:
             raise ClientError(
-                f"failed to download the archive of {release}: {refused.message}",
+                f"failed to download the archive of {release}: {error.message}",
                 "connect to the node's own controller, or pass a local copy with --payload",
-            ) from refused
+            ) from error
         file.seek(0)
         return read_release_files(file, release)
 

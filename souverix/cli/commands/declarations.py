@@ -101,8 +101,9 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
                         "remove the duplicate declaration",
                     )
     if len(owners) > 1:
+        owner_list = ", ".join(f"{owner} ({source})" for owner, source in owners.items())
         raise BadInput(
-            f"the files declare multiple owners: {', '.join(f'{owner} ({owner_location})' for owner, owner_location in owners.items())}",
+            f"the files declare multiple owners: {owner_list}",
             "declare a single owner, or apply each owner's directory separately",
         )
     if not declarations:
@@ -216,9 +217,9 @@ def _iter_field_paths(content: Mapping[str, Any], message: Any) -> Iterator[str]
 def _sort_by_dependency(declarations: Mapping[str, Declaration]) -> list[Declaration]:
     """Sorts declarations by kind, with parent domains before their children. Raises BadInput for a cycle."""
     parents = {
-        name: [f"domains/{declared.resource.spec.parent}"]
-        for name, declared in declarations.items()
-        if declared.kind is DOMAINS
+        name: [f"domains/{declaration.resource.spec.parent}"]
+        for name, declaration in declarations.items()
+        if declaration.kind is DOMAINS
     }
     try:
         domains = [

@@ -208,8 +208,8 @@ def _fetch_current(session: Session, declaration: Declaration) -> Any:
     request = declaration.kind.request("Get", name=declaration.resource.name)
     try:
         return getattr(session.connection.call(request), declaration.kind.field)
-    except Refused as refused:
-        if refused.code is StatusCode.NOT_FOUND:
+    except Refused as error:
+        if error.code is StatusCode.NOT_FOUND:
             return None
         raise
 

@@ -25,7 +25,7 @@ domain_option = option(
 def resolve_target(argument: str, domain: str | None, prefix: str = "") -> str:
     """Returns the positional argument, or `domain` prefixed with `prefix`. Raises `BadInput` if both are set."""
     if argument and domain:
-        raise BadInput("a name cannot be combined with --domain", "DROPHINT")
+        raise BadInput("a name cannot be combined with --domain")
     return f"{prefix}{domain}" if domain else argument
 
 
@@ -50,11 +50,11 @@ def node_options(field: str = "node_filter") -> Decorator:
     )
 
 
-def window_options(no_past: str = "") -> Decorator:
+def window_options(no_history_hint: str = "") -> Decorator:
     """Returns the --since, --until and --as-of options.
 
-    --since is added to the `node_options` filter, and the other two set `as_of_time`. If `no_past` is set, --until and
-    --as-of are rejected with that string as the hint.
+    --since is added to the `node_options` filter, and the other two set `as_of_time`. If `no_history_hint` is set,
+    --until and --as-of are rejected with that string as the hint.
     """
 
     def store_until(context: click.Context, _: click.Parameter, until: Timestamp | None) -> None:
@@ -64,10 +64,12 @@ def window_options(no_past: str = "") -> Decorator:
         context: click.Context, _: click.Parameter, as_of: Timestamp | None
     ) -> Timestamp | None:
         if as_of and context.meta[_UNTIL]:
-            raise BadInput("--as-of and --until cannot be combined", "DROPHINT")
+            raise BadInput("--as-of and --until cannot be combined")
         until = as_of or context.meta[_UNTIL]
-        if until and no_past:
-            raise BadInput(f"{context.command_path} does not support --as-of or --until", no_past)
+        if until and no_history_hint:
+            raise BadInput(
+                f"{context.command_path} does not support --as-of or --until", no_history_hint
+            )
         check_window(context.meta.get(_SINCE), until)
         return until
 
@@ -86,7 +88,7 @@ def window_options(no_past: str = "") -> Decorator:
             is_eager=True,
             expose_value=False,
             callback=store_until,
-            hidden=bool(no_past),
+            hidden=bool(no_history_hint),
         ),
         option(
             "--as-of TIME",
@@ -95,7 +97,7 @@ def window_options(no_past: str = "") -> Decorator:
             "as_of_time",
             type=time_ago,
             callback=resolve_as_of,
-            hidden=bool(no_past),
+            hidden=bool(no_history_hint),
         ),
     )
 
@@ -103,7 +105,7 @@ def window_options(no_past: str = "") -> Decorator:
 def check_window(since: Timestamp | None, until: Timestamp | None) -> None:
     """Raises `BadInput` if the time window ends before it starts."""
     if since and until and since.ToNanoseconds() > until.ToNanoseconds():
-        raise BadInput("--since is later than --until", "DROPHINT")
+        raise BadInput("--since is later than --until")
 
 
 def _filter_option(

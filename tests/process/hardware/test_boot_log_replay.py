@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.supply.measurements import measure_efi_binary
+from souverix.cli.commands.supply.artifacts import measure_efi_binary
 from souverix.tpm.boot_log import (
     replay,
 )

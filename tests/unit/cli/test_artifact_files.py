@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.supply.artifacts import extract_signature
-from souverix.cli.commands.supply.measurements import compute_expected_measurements
+from souverix.cli.commands.supply.artifacts import compute_expected_measurements, extract_signature
 from souverix.client.errors import BadInput
 from souverix.node.host import measurements
 from souverix.node.host.measurements import files_register, program_register

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from souverix.cli.commands.fleet.command_waits import print_delivery_delays
+from souverix.cli.commands.fleet.commands import print_delivery_delays
 from souverix.v1 import command_pb2
 
 

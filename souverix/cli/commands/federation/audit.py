@@ -90,7 +90,7 @@ COLUMNS: Columns = {
 def _format_verdict(verdict: audit_pb2.StreamVerdict) -> str:
     if verdict.intact:
         return "intact"
-    return "incomplete" if verdict.HasField("gap") and not verdict.error else "faulty"
+    return "incomplete" if verdict.HasField("gap") and not verdict.error else "corrupt"
 
 
 UNAUDITED_WRITE_COLUMNS: Columns = {
@@ -111,8 +111,8 @@ _PROOF_STATUS_LABELS = {
     ProofStatus.PROVED: "intact",
     ProofStatus.VOID_AT_END: "tail invalidated",
     ProofStatus.INCOMPLETE: "incomplete",
-    ProofStatus.UNPROVED: "unproved",
-    ProofStatus.BROKEN: "faulty",
+    ProofStatus.UNPROVED: "unverified",
+    ProofStatus.BROKEN: "corrupt",
 }
 
 
@@ -175,7 +175,7 @@ group = Verbs(
     "reason",
 )
 @listing.options(audit_pb2.ListAuditEntriesRequest)
-def get_audit(session: Session, **given: Any) -> None:
+def get_audit(session: Session, **option_values: Any) -> None:
     """List audit log entries, newest first.
 
     Each entry shows the principal, action, origin, reason and changed values. With -w, new entries are printed as they
@@ -187,16 +187,16 @@ def get_audit(session: Session, **given: Any) -> None:
     souverixctl get audit --action quarantine --since 7d -o json
     """
     day = ""
-    if given["day"]:
-        if given["start_time"] or given["end_time"]:
-            raise BadInput("--on cannot be combined with --since or --until", "DROPHINT")
-        given["start_time"], given["end_time"] = given["day"]
-        day = f" on {given['start_time'].ToDatetime():%A, %Y-%m-%d} (UTC)"
+    if option_values["day"]:
+        if option_values["start_time"] or option_values["end_time"]:
+            raise BadInput("--on cannot be combined with --since or --until")
+        option_values["start_time"], option_values["end_time"] = option_values["day"]
+        day = f" on {option_values['start_time'].ToDatetime():%A, %Y-%m-%d} (UTC)"
     empty_note = (
         f"no matching audit entries{day}; the parent controller, if there is one, may have more"
     )
     request = audit_pb2.ListAuditEntriesRequest()
-    if not send_list(session, request, given, COLUMNS, empty_note).entries:
+    if not send_list(session, request, option_values, COLUMNS, empty_note).entries:
         _check_spelling(session, request)
 
 
@@ -275,7 +275,7 @@ def verify(
     path: Path | None,
     root_key: bytes | None,
     accepted_gaps: Collection[str],
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Verify the hash chains and signatures of the audit log.
 
@@ -289,17 +289,16 @@ def verify(
     souverixctl audit verify --file audit.svxb --root-key "$(cat root.pub)"
     """
     if path is not None:
-        if given["domain"] or given["all_lanes"] or not root_key:
+        if option_values["domain"] or option_values["all_lanes"] or not root_key:
             raise BadInput(
-                "--file requires --root-key and cannot be combined with --domain or --all-lanes",
-                "DROPHINT",
+                "--file requires --root-key and cannot be combined with --domain or --all-lanes"
             )
         _verify_file(session, path, root_key, accepted_gaps)
         return
     if root_key:
-        raise BadInput("--root-key requires --file", "DROPHINT")
+        raise BadInput("--root-key requires --file")
     request = audit_pb2.VerifyAuditRequest()
-    fill(request, given)
+    fill(request, option_values)
     verdicts: list[audit_pb2.StreamVerdict] = []
     summary: audit_pb2.VerifySummary | None = None
     with session.output.progress() as progress:
@@ -318,11 +317,10 @@ def verify(
     _present_verdicts(session, verdicts, summary)
     if summary is None:
         raise NotIntact(
-            "verification did not finish: the controller closed the stream without sending a summary",
-            "DROPHINT",
+            "verification did not finish: the controller closed the stream without sending a summary"
         )
     corrupt_count = max(
-        summary.corrupt_streams, sum(_format_verdict(verdict) == "faulty" for verdict in verdicts)
+        summary.corrupt_streams, sum(_format_verdict(verdict) == "corrupt" for verdict in verdicts)
     )
     if corrupt_count:
         raise NotIntact(

@@ -62,7 +62,7 @@ def format_sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
 
 def _format_state(domain: domain_pb2.Domain) -> str:
     record = domain.authority.record
-    state = f"being transferred to {record.next_master}" if record.next_master else "settled"
+    state = f"being transferred to {record.next_master}" if record.next_master else "stable"
     return f"{state}, forced" if record.forced else state
 
 
@@ -155,7 +155,7 @@ autonomy_and_sync_options = combined(
 @autonomy_and_sync_options
 @option("--reason TEXT", "Reason for the change.")
 @options.change_options
-def set_authority(session: Session, domain: str, **given: Any) -> None:
+def set_authority(session: Session, domain: str, **option_values: Any) -> None:
     """Change the autonomy or sync mode of a domain's controller.
 
     Only the parent domain's master-of-record can commit this change. The controller applies it on receipt, without a
@@ -165,19 +165,23 @@ def set_authority(session: Session, domain: str, **given: Any) -> None:
     souverixctl set authority edge-zone-a1 --autonomy isolated,policies
     souverixctl set authority edge-zone-a1 --sync periodic --sync-frequency 15m
     """
-    has_details = given["sync__frequency"] is not None or given["sync__batch_size"]
-    if not given["sync__mode"] and (has_details or given["autonomy"] is None):
+    has_details = option_values["sync__frequency"] is not None or option_values["sync__batch_size"]
+    if not option_values["sync__mode"] and (has_details or option_values["autonomy"] is None):
         raise BadInput(
             "--sync-frequency and --sync-batch-size require --sync"
             if has_details
             else "no changes specified",
             "use --autonomy to change the autonomy, or --sync to change the sync mode",
         )
-    request = domain_pb2.ChangeAuthorityRequest(domain=domain, autonomy=given.pop("autonomy"))
-    reply = send(session, request, given)
+    request = domain_pb2.ChangeAuthorityRequest(
+        domain=domain, autonomy=option_values.pop("autonomy")
+    )
+    reply = send(session, request, option_values)
     record = reply.domain.authority.record
-    done = f"{domain}: autonomy {format_autonomy(record)}; sync {format_sync_strategy(record.sync)}"
-    present_write(session, reply, done, reply.domain.authority.etag)
+    outcome = (
+        f"{domain}: autonomy {format_autonomy(record)}; sync {format_sync_strategy(record.sync)}"
+    )
+    present_write(session, reply, outcome, reply.domain.authority.etag)
 
 
 @click.command("retire", cls=Verb)
@@ -195,7 +199,7 @@ def set_authority(session: Session, domain: str, **given: Any) -> None:
 )
 @option("-y --yes", "Skip the confirmation prompt. Required if stdin is not a terminal.")
 @options.change_options
-def retire(session: Session, domain: str, **given: Any) -> None:
+def retire(session: Session, domain: str, **option_values: Any) -> None:
     """Permanently retire a domain, including its nodes and resources. This cannot be undone.
 
     A retired domain is excluded from all totals, its controller and certificates are rejected, and its ID cannot be
@@ -205,9 +209,9 @@ def retire(session: Session, domain: str, **given: Any) -> None:
     souverixctl federation retire edge-zone-a1 --reason "site closed"
     """
     request = domain_pb2.RetireDomainRequest(name=options.full_name("domains/*", domain))
-    fill(request, given)
+    fill(request, option_values)
     warn_about_exposed_secrets(session, options.short_name(request.name))
-    if not (given["yes"] or given["validate_only"]):
+    if not (option_values["yes"] or option_values["validate_only"]):
         dry_run(session, request)
         _confirm_retirement(request.name)
     present_write(session, session.connection.call(request), f"{domain}: retired")
@@ -236,7 +240,7 @@ def _confirm_retirement(name: str) -> None:
 @option("--wait", "Wait until the transfer is complete.")
 @options.wait_timeout_option("5m")
 @options.change_options
-def transfer(session: Session, domain: str, **given: Any) -> None:
+def transfer(session: Session, domain: str, **option_values: Any) -> None:
     """Make another controller the master-of-record of a domain.
 
     Run this command against the parent domain's master-of-record. A planned transfer waits for the current
@@ -247,20 +251,20 @@ def transfer(session: Session, domain: str, **given: Any) -> None:
     souverixctl federation transfer-authority edge-zone-a1 --to region-a-control --wait --wait-timeout 1m
     souverixctl federation transfer-authority edge-zone-a1 --to region-a-control --force --reason "site lost"
     """
-    if given["force"] and not given["reason"]:
-        raise BadInput("--force requires --reason", "DROPHINT")
-    reply = send(session, domain_pb2.TransferAuthorityRequest(domain=domain), given)
+    if option_values["force"] and not option_values["reason"]:
+        raise BadInput("--force requires --reason")
+    reply = send(session, domain_pb2.TransferAuthorityRequest(domain=domain), option_values)
     record = reply.domain.authority.record
-    if given["wait"] and record.next_master and not given["validate_only"]:
+    if option_values["wait"] and record.next_master and not option_values["validate_only"]:
         with session.output.busy(f"waiting for {record.master_of_record} to release {domain}"):
             reply.domain.CopyFrom(
-                _wait_for_transfer(session, domain, seconds_of(given["wait_timeout"]))
+                _wait_for_transfer(session, domain, seconds_of(option_values["wait_timeout"]))
             )
         record = reply.domain.authority.record
-    done = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
+    outcome = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
     if record.next_master:
-        done = f"{domain}: {record.master_of_record} was asked to release the domain to {record.next_master}"
-    present_write(session, reply, done, reply.domain.authority.etag)
+        outcome = f"{domain}: {record.master_of_record} was asked to release the domain to {record.next_master}"
+    present_write(session, reply, outcome, reply.domain.authority.etag)
 
 
 def _wait_for_transfer(session: Session, domain: str, timeout_s: float) -> domain_pb2.Domain:

@@ -144,8 +144,7 @@ def _fetch_report(
             elif reply.HasField("summary"):
                 return sorted(nodes, key=lambda node: (node.domain, node.node)), reply.summary
     raise ClientError(
-        "the availability report is incomplete: the controller closed the stream without sending a summary",
-        "DROPHINT",
+        "the availability report is incomplete: the controller closed the stream without sending a summary"
     )
 
 
@@ -161,7 +160,7 @@ def _parse_month_range(month: str | None) -> tuple[Timestamp, Timestamp]:
     if start is None:
         start = _month_start(now.year, now.month - 1)
     elif start > now:
-        raise BadInput(f"month {month} is in the future", "DROPHINT")
+        raise BadInput(f"month {month} is in the future")
     bounds = Timestamp(), Timestamp()
     for bound, time in zip(bounds, (start, _month_start(start.year, start.month + 1)), strict=True):
         bound.FromDatetime(time)

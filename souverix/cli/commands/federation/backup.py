@@ -36,14 +36,7 @@ from souverix.v1 import backup_pb2
 
 group = Verbs(
     "backup",
-    help='"Create and verify controller backups.\n\n'
-    '"\n\n'
-    "\b\n"
-    "Once, on another host than the controller:\n"
-    "  souverixctl backup new-key backup-key.txt     # its public key: backup.encrypt_to of the controller\n"
-    "Then:\n"
-    "  souverixctl backup create --out /mnt/backups\n"
-    "  souverixctl backup verify /mnt/backups/* --key-file backup-key.txt"
+    help="Create and verify controller backups.\n\n"
     "A backup is a single file with everything needed to restore a controller on a new host. "
     "To restore it, run `souverix-controller restore` on that host. For scheduled backups, set"
     " backup.directory in the controller configuration.\n\n"
@@ -106,7 +99,7 @@ def create(session: Session, path: Path, recipient: bytes | None, without_payloa
     replies = session.connection.stream(request)
     first_reply = next(replies, None)
     if first_reply is None or not first_reply.HasField("backup"):
-        raise ClientError("the controller did not start the backup", "DROPHINT")
+        raise ClientError("the controller did not start the backup")
     backup = first_reply.backup
     if path.is_dir():
         path /= validate_file_name(file_name(backup))
@@ -148,9 +141,7 @@ def _save_backup(
                         "create a new backup",
                     )
         if not is_complete:
-            raise ClientError(
-                "the controller closed the stream before the backup was complete", "DROPHINT"
-            )
+            raise ClientError("the controller closed the stream before the backup was complete")
 
 
 @group.command("inspect", short_help="Show backup metadata. Works offline.")

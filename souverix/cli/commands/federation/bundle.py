@@ -43,14 +43,7 @@ files_argument = click.argument("files", metavar="FILE...", nargs=-1, required=T
 
 group = Verbs(
     "bundle",
-    help='"Sync air-gapped controllers using bundle files.\n\n'
-    '"\n\n'
-    "\b\n"
-    "At the region:\n"
-    "  souverixctl bundle export --to edge-zone-b1 --out stick/\n"
-    "At the zone, then back:\n"
-    "  souverixctl bundle import stick/*.svxb\n"
-    "  souverixctl bundle export --to region-b --out stick/"
+    help="Sync air-gapped controllers using bundle files.\n\n"
     "A bundle contains the events that its recipient has not acknowledged yet. You can import bundles twice, late or in"
     " any order: known events are skipped, and missing ones are reported. The next bundle in the other direction"
     " contains the acknowledgements. A bundle for a child also contains the payloads that its nodes need.\n\n"
@@ -120,7 +113,7 @@ def parse_public_key(text: str) -> bytes:
     multiple=True,
 )
 @reason_of_calls
-def export(session: Session, directory: Path, **given: Any) -> None:
+def export(session: Session, directory: Path, **option_values: Any) -> None:
     """Export a bundle for this controller's parent or one of its children.
 
     Files are written atomically, and existing files are not overwritten.
@@ -135,7 +128,7 @@ def export(session: Session, directory: Path, **given: Any) -> None:
     souverixctl bundle export --to edge-zone-b1 --without-payload all
     """
     request = controller_pb2.ExportBundleRequest()
-    fill(request, given)
+    fill(request, option_values)
     directory.mkdir(parents=True, exist_ok=True)
     summary, paths = fetch_export(session, request, directory)
     present(session, summary, lambda: _show_export(session, summary, request.audience, paths))
@@ -176,11 +169,11 @@ def fetch_export(
                         remaining_bytes -= len(part.data)
                         progress.advance(task, len(part.data))
                     if remaining_bytes:
-                        raise ClientError(INCOMPLETE_EXPORT_MESSAGE, "DROPHINT")
+                        raise ClientError(INCOMPLETE_EXPORT_MESSAGE)
                 paths.append(path)
             elif reply.HasField("summary"):
                 return reply.summary, paths
-    raise ClientError(INCOMPLETE_EXPORT_MESSAGE, "DROPHINT")
+    raise ClientError(INCOMPLETE_EXPORT_MESSAGE)
 
 
 def validate_file_name(name: str) -> str:

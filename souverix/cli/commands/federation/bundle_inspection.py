@@ -68,7 +68,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
     souverixctl bundle inspect stick/region-b-control-to-edge-zone-b1-control-812.svxb
     """
     if chain_file is not None and len(files) != 1:
-        raise BadInput("--root-chain requires exactly one bundle file", "DROPHINT")
+        raise BadInput("--root-chain requires exactly one bundle file")
     for path in files:
         with path.open("rb") as file:
             try:

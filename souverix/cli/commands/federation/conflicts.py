@@ -121,7 +121,7 @@ def _build_diff_rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, st
 )
 @yes_option
 @options.change_options
-def resolve_conflict(session: Session, keep_both: bool, **given: Any) -> None:
+def resolve_conflict(session: Session, keep_both: bool, **option_values: Any) -> None:
     """Resolve a conflict by merging the changes or choosing one value.
 
     Exits with code 4 if the value has been written again since the conflict was recorded.
@@ -130,25 +130,25 @@ def resolve_conflict(session: Session, keep_both: bool, **given: Any) -> None:
     souverixctl set conflict 51ab… --keep-both
     souverixctl set conflict 51ab… --winner edge-zone-a1-control
     """
-    if keep_both == bool(given["controller"]) or (keep_both and given["sequence"] is not None):
+    if keep_both == bool(option_values["controller"]) or (
+        keep_both and option_values["sequence"] is not None
+    ):
         raise BadInput(
             "exactly one resolution method is required",
             "use either --keep-both, or --winner with an optional --sequence",
         )
-    _, conflict = CONFLICTS.fetch(session, given["name"])
+    _, conflict = CONFLICTS.fetch(session, option_values["name"])
     if _can_change_many_nodes(conflict):
-        confirm(session, Subtree(conflict.domain).count(session), given)
+        confirm(session, Subtree(conflict.domain).count(session), option_values)
     if keep_both:
-        merge = send(session, conflict_pb2.MergeConflictRequest(), given)
+        merge = send(session, conflict_pb2.MergeConflictRequest(), option_values)
         if session.output.is_table:
             session.output.table(DIFF_HEADERS, _build_diff_rows(merge.merged), "")
         present_write(session, merge, f"conflict resolved: changes merged in {conflict.resource}")
         return
-    reply = send(session, conflict_pb2.RestoreConflictValueRequest(), given)
-    done = (
-        f"conflict resolved: value of {given['controller']} restored in {reply.conflict.resource}"
-    )
-    present_write(session, reply, done)
+    reply = send(session, conflict_pb2.RestoreConflictValueRequest(), option_values)
+    outcome = f"conflict resolved: value of {option_values['controller']} restored in {reply.conflict.resource}"
+    present_write(session, reply, outcome)
 
 
 def _can_change_many_nodes(conflict: conflict_pb2.Conflict) -> bool:

@@ -45,7 +45,7 @@ COLUMNS: Columns = {
 
 @verbs.get.command("controllers", short_help="List controllers with their leaders and sync lag.")
 @listing.options(ListControllersRequest)
-def list_controllers(session: Session, **given: Any) -> None:
+def list_controllers(session: Session, **option_values: Any) -> None:
     """List controllers with their level, log backend, leader, lease, sync lag and master-of-record domains.
 
     The list reflects the view of the controller that you are connected to, which is marked "(self)". LOG, LEADER and
@@ -54,4 +54,4 @@ def list_controllers(session: Session, **given: Any) -> None:
     \b
     souverixctl get controllers
     """
-    listing.send_list(session, ListControllersRequest(), given, COLUMNS, "no controllers")
+    listing.send_list(session, ListControllersRequest(), option_values, COLUMNS, "no controllers")

@@ -284,7 +284,7 @@ def with_cluster_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:
 @options.with_tags_option
 @option("--retired", "List only retired domains.")
 @listing.options(domain_pb2.ListDomainsRequest)
-def get_domains(session: Session, name: str, **given: Any) -> None:
+def get_domains(session: Session, name: str, **option_values: Any) -> None:
     """List domains, or show one.
 
     Parents are listed before their children. Use `federation status` for a tree view. With --domain and --no-subtree,
@@ -294,17 +294,20 @@ def get_domains(session: Session, name: str, **given: Any) -> None:
     souverixctl get domains --domain region-a
     souverixctl get domain edge-zone-a3 -o yaml
     """
-    if name and not DOMAINS.watches_one(given):
+    if name and not DOMAINS.watches_one(option_values):
         reply, domain = DOMAINS.fetch(session, name)
         columns = RETIRED_COLUMNS if domain.HasField("retirement") else DOMAINS.columns
         present_rows(session, reply, columns, [domain])
         return
     request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
-    if given["retired"]:
-        listing.send_list(session, request, given, RETIRED_COLUMNS, "no retired domains", name)
+    if option_values["retired"]:
+        listing.send_list(
+            session, request, option_values, RETIRED_COLUMNS, "no retired domains", name
+        )
         return
     note_freshness(
-        session, listing.send_list(session, request, given, DOMAINS.columns, "no domains", name)
+        session,
+        listing.send_list(session, request, option_values, DOMAINS.columns, "no domains", name),
     )
 
 
@@ -314,7 +317,7 @@ def get_domains(session: Session, name: str, **given: Any) -> None:
 @options.file_option("A domain spec or a complete domain")
 @combined(*DOMAINS.spec_options)
 @options.write_options
-def create_domain(session: Session, id: str, file: str | None, **given: Any) -> None:
+def create_domain(session: Session, id: str, file: str | None, **option_values: Any) -> None:
     """Create a subdomain of an existing domain. Only the parent's master-of-record can commit this change.
 
     \b
@@ -322,13 +325,13 @@ def create_domain(session: Session, id: str, file: str | None, **given: Any) -> 
     """
     from_file = read_resource(file, "domain", domain_pb2.Domain) if file else domain_pb2.Domain()
     request = domain_pb2.CreateDomainRequest(domain_id=id or from_file.id, spec=from_file.spec)
-    fill(request.spec, given)
+    fill(request.spec, option_values)
     if not request.domain_id or not request.spec.parent:
         raise BadInput(
             f"the new domain requires {'a parent' if request.domain_id else 'an ID'}",
             "specify both, as in `souverixctl create domain edge-zone-a3 --parent region-a`",
         )
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     DOMAINS.present_write(
-        session, reply, reply.domain.name, f"created under {request.spec.parent}", given
+        session, reply, reply.domain.name, f"created under {request.spec.parent}", option_values
     )

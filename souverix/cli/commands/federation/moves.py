@@ -78,7 +78,7 @@ def get_move(session: Session, domain: str) -> None:
 @options.wait_timeout_option("10m")
 @confirmation.yes_option
 @options.change_options
-def move(session: Session, **given: Any) -> None:
+def move(session: Session, **option_values: Any) -> None:
     """Move a site to a new parent domain.
 
     Run this command against a controller that is upstream of both parents. The move creates a successor domain with the
@@ -91,34 +91,36 @@ def move(session: Session, **given: Any) -> None:
     souverixctl federation move zone-2 --cancel
     souverixctl federation move zone-2 --close
     """
-    domain = given["domain"]
-    if given["cancel"] and given["close"]:
-        raise BadInput("--cancel and --close are mutually exclusive", "DROPHINT")
-    if given["cancel"]:
+    domain = option_values["domain"]
+    if option_values["cancel"] and option_values["close"]:
+        raise BadInput("--cancel and --close are mutually exclusive")
+    if option_values["cancel"]:
         cancel = move_pb2.CancelMoveRequest()
-        fill(cancel, given)
+        fill(cancel, option_values)
         present_write(session, session.connection.call(cancel), f"move of {domain} cancelled")
         return
-    if given["close"]:
+    if option_values["close"]:
         close = move_pb2.CloseMoveRequest()
-        fill(close, given)
+        fill(close, option_values)
         present_write(session, session.connection.call(close), f"move of {domain} closed")
         return
-    if not (given["parent"] and given["successor"]):
-        raise BadInput("--new-parent and --as are required to start a move", "DROPHINT")
+    if not (option_values["parent"] and option_values["successor"]):
+        raise BadInput("--new-parent and --as are required to start a move")
     request = move_pb2.StartMoveRequest()
-    fill(request, given)
+    fill(request, option_values)
     preview = confirmation.dry_run(session, request)
-    for effect in preview.effects if session.output.is_table or not given["validate_only"] else ():
+    for effect in (
+        preview.effects if session.output.is_table or not option_values["validate_only"] else ()
+    ):
         session.output.note(effect, "")
     warn_about_exposed_secrets(session, domain)
-    if given["validate_only"]:
+    if option_values["validate_only"]:
         present_write(session, preview, "")
         return
-    confirmation.confirm(session, preview.node_count, given)
+    confirmation.confirm(session, preview.node_count, option_values)
     session.connection.call(request)
     reply = _wait_for_move(
-        session, domain, given["wait_for_nodes"], seconds_of(given["wait_timeout"])
+        session, domain, option_values["wait_for_nodes"], seconds_of(option_values["wait_timeout"])
     )
 
     def show() -> None:
@@ -140,8 +142,7 @@ def _wait_for_move(
         )
         if reply.move.phase == move_pb2.MOVE_PHASE_CANCELLED:
             raise BadInput(
-                f"the move of {domain} was cancelled; the domain keeps its current parent",
-                "DROPHINT",
+                f"the move of {domain} was cancelled; the domain keeps its current parent"
             )
         waiting_for = reply.move.waiting_for or (
             _describe_pending_nodes(reply.move) if wait_for_nodes else ""

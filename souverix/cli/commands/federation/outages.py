@@ -48,7 +48,7 @@ domain_argument = options.name_argument("domains/*", "DOMAIN", "get domains")
 @domain_argument
 @option("--unplanned", "Exclude the expected gaps between periodic syncs.")
 @listing.options(outage_pb2.ListOutagesRequest, limit=100)
-def list_outages(session: Session, **given: Any) -> None:
+def list_outages(session: Session, **option_values: Any) -> None:
     """List the periods when a domain was disconnected from its parent, newest first.
 
     \b
@@ -56,7 +56,7 @@ def list_outages(session: Session, **given: Any) -> None:
     """
     request = outage_pb2.ListOutagesRequest()
     reply = listing.send_list(
-        session, request, given, COLUMNS, "no outages recorded on this controller"
+        session, request, option_values, COLUMNS, "no outages recorded on this controller"
     )
     for gap in dict.fromkeys(reply.gaps):
         session.output.warn(gap)
@@ -77,7 +77,7 @@ def list_outages(session: Session, **given: Any) -> None:
     type=click.IntRange(min=0),
     default=1000,
 )
-def describe_outage(session: Session, **given: Any) -> None:
+def describe_outage(session: Session, **option_values: Any) -> None:
     """Show the decisions made on both sides during an outage, with the resulting conflicts and pending work.
 
     \b
@@ -85,8 +85,8 @@ def describe_outage(session: Session, **given: Any) -> None:
     souverixctl describe outage edge-zone-a1 --started-before 3d
     """
     request = outage_pb2.ExplainOutageRequest()
-    fill(request, given)
-    report = listing.fetch_list(session, request, given["limit"])
+    fill(request, option_values)
+    report = listing.fetch_list(session, request, option_values["limit"])
     report.gaps[:] = list(dict.fromkeys(report.gaps))  # Every page repeats the gaps.
     present(session, report, lambda: _show_report(session, report))
 

@@ -313,8 +313,8 @@ def _fetch_peers_and_replicas(
     call = session.connection.call
     try:
         return call(controller_pb2.ListPeersRequest()), call(replica_pb2.ListReplicasRequest())
-    except Refused as refused:
-        if refused.code is not StatusCode.PERMISSION_DENIED:
+    except Refused as error:
+        if error.code is not StatusCode.PERMISSION_DENIED:
             raise
         session.output.note(
             "replicas and links are hidden because you have no role in the controller's own domain"
@@ -376,13 +376,13 @@ def show_lag(session: Session, domain: str, last: Duration) -> None:
 )
 @options.scope_options
 @listing.options()
-def list_streams(session: Session, **given: Any) -> None:
+def list_streams(session: Session, **option_values: Any) -> None:
     """List the event streams stored on the controller. RECEIVED events are durable, and APPLIED events are in effect.
 
     \b
     souverixctl get streams --domain edge-zone-a1
     """
-    reply = send(session, controller_pb2.ListStreamsRequest(), given)
+    reply = send(session, controller_pb2.ListStreamsRequest(), option_values)
     present_rows(session, reply, STREAM_COLUMNS, reply.streams, "no streams")
 
 

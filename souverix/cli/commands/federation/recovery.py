@@ -45,7 +45,7 @@ MEMBER_COLUMNS: Columns = {
 @option("--reason TEXT", "Reason to record in the audit log. Required unless --dry-run is set.")
 @option("-y --yes", "Skip the confirmation prompt. Required if stdin is not a terminal.")
 @options.change_options
-def confirm_membership(session: Session, **given: Any) -> None:
+def confirm_membership(session: Session, **option_values: Any) -> None:
     """Confirm a restored controller's downstream members and exit recovery mode.
 
     Every controller that stays TRUSTED receives the secret encryption keys, including keys created after the backup.
@@ -56,7 +56,7 @@ def confirm_membership(session: Session, **given: Any) -> None:
     souverixctl federation confirm-membership --exclude zone-2-control --void-writes --reason "stolen on Monday"
     """
     request = controller_pb2.ConfirmMembershipRequest()
-    fill(request, given)
+    fill(request, option_values)
     if not (request.reason or request.validate_only):
         raise BadInput(
             "a reason is required to confirm membership", "add --reason, or preview with --dry-run"
@@ -80,12 +80,12 @@ def confirm_membership(session: Session, **given: Any) -> None:
     for controller in request.exclude:
         warn_about_exposed_secrets(session, controller)
     if not request.validate_only:
-        if not given["yes"]:
+        if not option_values["yes"]:
             _prompt_for_confirmation()
             request.etag = reply.etag
         reply = session.connection.call(request)
-    done = "membership confirmed" + ("; recovery mode ended" if reply.recovery_mode else "")
-    present_write(session, reply, done)
+    outcome = "membership confirmed" + ("; recovery mode ended" if reply.recovery_mode else "")
+    present_write(session, reply, outcome)
 
 
 def _show_preview(session: Session, preview: controller_pb2.ConfirmMembershipResponse) -> None:

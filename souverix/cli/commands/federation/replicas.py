@@ -30,7 +30,7 @@ REPLICA_COLUMNS: Columns = {
 
 @verbs.get.command("replicas")
 @listing.options(replica_pb2.ListReplicasRequest)
-def list_replicas(session: Session, **given: Any) -> None:
+def list_replicas(session: Session, **option_values: Any) -> None:
     """List the controller's replicas with their status and the remaining fault tolerance.
 
     A replica that is stopped, hung or unable to reach etcd is listed as DOWN until it recovers or is deleted. MISSING
@@ -40,7 +40,7 @@ def list_replicas(session: Session, **given: Any) -> None:
     souverixctl get replicas
     """
     reply = send_list(
-        session, replica_pb2.ListReplicasRequest(), given, REPLICA_COLUMNS, "no replicas"
+        session, replica_pb2.ListReplicasRequest(), option_values, REPLICA_COLUMNS, "no replicas"
     )
     if session.output.is_table:
         session.output.note(format_availability(reply))
@@ -49,7 +49,7 @@ def list_replicas(session: Session, **given: Any) -> None:
 @verbs.delete.command("replica")
 @click.argument("replica", metavar="REPLICA")
 @reason_of_calls
-def delete_replica(session: Session, **given: Any) -> None:
+def delete_replica(session: Session, **option_values: Any) -> None:
     """Remove a permanently stopped replica. Agents and child controllers stop using its addresses.
 
     The replica's disk still contains the controller's keys. Erase the disk or rotate the keys.
@@ -57,5 +57,7 @@ def delete_replica(session: Session, **given: Any) -> None:
     \b
     souverixctl delete replica r2
     """
-    reply = send(session, replica_pb2.DeleteReplicaRequest(), given)
-    present(session, reply, lambda: session.output.line(f"replica {given['replica']} deleted"))
+    reply = send(session, replica_pb2.DeleteReplicaRequest(), option_values)
+    present(
+        session, reply, lambda: session.output.line(f"replica {option_values['replica']} deleted")
+    )

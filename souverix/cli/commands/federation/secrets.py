@@ -24,7 +24,7 @@ COLUMNS: Columns = {
 @verbs.get.command("secrets")
 @options.scope_options
 @listing.options(secret_pb2.ListSecretsRequest)
-def list_secrets(session: Session, **given: Any) -> None:
+def list_secrets(session: Session, **option_values: Any) -> None:
     """List the secret fields in policies and rollouts. Values are not shown.
 
     KEY REPLACED marks a secret encrypted with an old key, which a retired, revoked or moved controller may still have.
@@ -33,7 +33,9 @@ def list_secrets(session: Session, **given: Any) -> None:
     \b
     souverixctl get secrets --domain region-a
     """
-    listing.send_list(session, secret_pb2.ListSecretsRequest(), given, COLUMNS, "no secrets")
+    listing.send_list(
+        session, secret_pb2.ListSecretsRequest(), option_values, COLUMNS, "no secrets"
+    )
 
 
 def warn_about_exposed_secrets(session: Session, departing_id: str) -> None:

@@ -67,7 +67,7 @@ BATCH_COLUMNS: Columns = {
 @autonomy_and_sync_options
 @options.reason_option
 @options.write_options
-def register_child(session: Session, ca_cert: Path | None, **given: Any) -> None:
+def register_child(session: Session, ca_cert: Path | None, **option_values: Any) -> None:
     """Register a child controller from its public key. Use this where `join` cannot run, such as with an offline CA.
 
     The command is safe to repeat: it never changes the keys, CA or settings of a registered child. To change settings
@@ -76,19 +76,19 @@ def register_child(session: Session, ca_cert: Path | None, **given: Any) -> None
     \b
     souverixctl federation register-child region-a --level regional --public-key 3b6a... --ca-cert region-a/ca.pem
     """
-    request = domain_pb2.RegisterChildRequest(autonomy=given.pop("autonomy"))
+    request = domain_pb2.RegisterChildRequest(autonomy=option_values.pop("autonomy"))
     if ca_cert is not None:
         request.ca_certificate = to_der(
             parse_pem(read_bounded(ca_cert, MAX_PEM_BYTES), MAX_CHAIN + 1)[0]
         )
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     outcome = "registered" if reply.receipt.positions else "unchanged"
     present_write(session, reply, f"{request.domain_id}: {outcome}")
 
 
 @group.command("rotate-key")
 @option("--dry-run", "Validate the request without changing anything.", "validate_only")
-def rotate_key(session: Session, **given: Any) -> None:
+def rotate_key(session: Session, **option_values: Any) -> None:
     """Rotate the controller's signing key without downtime.
 
     The controller generates the new key, unless one has been staged next to the current key. The new key is shared only
@@ -97,11 +97,11 @@ def rotate_key(session: Session, **given: Any) -> None:
     \b
     souverixctl federation rotate-key
     """
-    reply = send(session, signing_key_pb2.RotateSigningKeyRequest(), given)
-    done = f"replaced by {reply.key_id}"
-    if given["validate_only"]:
-        done = "can be replaced (nothing was changed)"
-    text = f"{reply.controller}: key {reply.old_key_id} {done}"
+    reply = send(session, signing_key_pb2.RotateSigningKeyRequest(), option_values)
+    outcome = f"replaced by {reply.key_id}"
+    if option_values["validate_only"]:
+        outcome = "can be replaced (nothing was changed)"
+    text = f"{reply.controller}: key {reply.old_key_id} {outcome}"
     present(session, reply, lambda: session.output.line(text))
 
 
@@ -121,7 +121,7 @@ def rotate_key(session: Session, **given: Any) -> None:
     type=parse_public_key,
 )
 @options.write_options
-def revoke_controller(session: Session, controller: str, **given: Any) -> None:
+def revoke_controller(session: Session, controller: str, **option_values: Any) -> None:
     """Revoke a downstream controller's signing keys and event streams.
 
     All controllers treat its subsequent events as invalid. The revoked controller can resume as a new incarnation once
@@ -132,12 +132,12 @@ def revoke_controller(session: Session, controller: str, **given: Any) -> None:
     """
     request = signing_key_pb2.RevokeControllerRequest(controller=controller)
     warn_about_exposed_secrets(session, controller)
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     streams, events = reply.stream_count, reply.voided_event_count
-    done = f"{controller}: {counted(streams, 'stream')} revoked, {counted(events, 'event')} invalidated"
-    if given["validate_only"]:
-        session.output.note(f"dry run result: {done}")
-    present_write(session, reply, done)
+    outcome = f"{controller}: {counted(streams, 'stream')} revoked, {counted(events, 'event')} invalidated"
+    if option_values["validate_only"]:
+        session.output.note(f"dry run result: {outcome}")
+    present_write(session, reply, outcome)
 
 
 @group.command("grant-key")
@@ -145,21 +145,21 @@ def revoke_controller(session: Session, controller: str, **given: Any) -> None:
 @click.argument("public_key", metavar="KEY", type=parse_public_key)
 @options.reason_option
 @options.write_options
-def grant_key(session: Session, **given: Any) -> None:
+def grant_key(session: Session, **option_values: Any) -> None:
     """Grant a signing key to a downstream controller. For a revoked controller, the key applies to its next
     incarnation.
 
     \b
     souverixctl federation grant-key edge-zone-a1-control 3b6a...
     """
-    reply = send(session, signing_key_pb2.GrantSigningKeyRequest(), given)
-    present_write(session, reply, f"{given['controller']}: key {reply.key_id} granted")
+    reply = send(session, signing_key_pb2.GrantSigningKeyRequest(), option_values)
+    present_write(session, reply, f"{option_values['controller']}: key {reply.key_id} granted")
 
 
 @verbs.get.command("unapplied-batches")
 @options.scope_options
 @listing.options(controller_pb2.ListUnappliedBatchesRequest)
-def list_unapplied(session: Session, **given: Any) -> None:
+def list_unapplied(session: Session, **option_values: Any) -> None:
     """List received event batches that have not been applied.
 
     Each batch is shown with the reason why it is pending, quarantined, rejected or invalidated.
@@ -168,14 +168,16 @@ def list_unapplied(session: Session, **given: Any) -> None:
     souverixctl get unapplied-batches --domain edge-zone-a1
     """
     request = controller_pb2.ListUnappliedBatchesRequest()
-    send_list(session, request, given, BATCH_COLUMNS, "all received events have been applied")
+    send_list(
+        session, request, option_values, BATCH_COLUMNS, "all received events have been applied"
+    )
 
 
 @group.command("accept-batch")
 @click.argument("name", metavar="NAME")
 @options.required_reason_option
 @options.write_options
-def accept_batch(session: Session, **given: Any) -> None:
+def accept_batch(session: Session, **option_values: Any) -> None:
     """Accept an event batch that was not applied because its signing key was invalid.
 
     The events then take effect on all controllers.
@@ -183,20 +185,20 @@ def accept_batch(session: Session, **given: Any) -> None:
     \b
     souverixctl federation accept-batch unapplied/edge-zone-a1/edge-zone-a1-control/1/state/7/9f2c... --reason checked
     """
-    _send_batch_decision(session, "ACCEPT", given)
+    _send_batch_decision(session, "ACCEPT", option_values)
 
 
 @group.command("discard-batch")
 @click.argument("name", metavar="NAME")
 @options.required_reason_option
 @options.write_options
-def discard_batch(session: Session, **given: Any) -> None:
+def discard_batch(session: Session, **option_values: Any) -> None:
     """Permanently discard an unapplied event batch. Later events in the same stream can still be applied.
 
     \b
     souverixctl federation discard-batch unapplied/edge-zone-a1/edge-zone-a1-control/1/state/7/9f2c... --reason forged
     """
-    _send_batch_decision(session, "DISCARD", given)
+    _send_batch_decision(session, "DISCARD", option_values)
 
 
 def _send_batch_decision(session: Session, decision: str, option_values: dict[str, Any]) -> None:

@@ -92,7 +92,7 @@ add_wait(ATTENTION_ITEMS, "delete")
 @projections.window_options()
 # The default limit fits on one screen.
 @listing.options(attention_pb2.ListAttentionItemsRequest, limit=20, of_nodes=True)
-def get_attention(session: Session, name: str, **given: Any) -> None:
+def get_attention(session: Session, name: str, **option_values: Any) -> None:
     """List attention items by descending score, or show one.
 
     Attention items report problems such as drift, unreachable nodes and controllers, conflicts and failed commands. An
@@ -108,14 +108,14 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
     souverixctl get attention --domain edge-zone-a1 --as-of 2h
     souverixctl get attention --watch -o json
     """
-    if name and not ATTENTION_ITEMS.watches_one(given):
-        if given["as_of_time"]:
-            raise BadInput("--until cannot be combined with an item name", "DROPHINT")
+    if name and not ATTENTION_ITEMS.watches_one(option_values):
+        if option_values["as_of_time"]:
+            raise BadInput("--until cannot be combined with an item name")
         get_reply, item = ATTENTION_ITEMS.fetch(session, name)
         present_rows(session, get_reply, COLUMNS, [item])
         return
     request = attention_pb2.ListAttentionItemsRequest()
-    reply = send_list(session, request, given, COLUMNS, "nothing needs attention", name)
+    reply = send_list(session, request, option_values, COLUMNS, "nothing needs attention", name)
     if session.output.is_table:
         if not reply.complete:
             session.output.note(
@@ -157,7 +157,7 @@ _STATE_MESSAGES = {
     "Reason for acknowledging or snoozing the item. Required unless --state is open.",
 )
 @options.change_options
-def set_attention(session: Session, **given: Any) -> None:
+def set_attention(session: Session, **option_values: Any) -> None:
     """Acknowledge, snooze or reopen an attention item.
 
     An acknowledged item is hidden until it worsens, affects more nodes, or recurs. A snoozed item is hidden for the
@@ -168,16 +168,16 @@ def set_attention(session: Session, **given: Any) -> None:
     souverixctl set attention 0123456789abcdef --state snoozed --duration 2h --reason "planned work at the site"
     souverixctl set attention 0123456789abcdef --state open
     """
-    state, snooze = given["state"], given["snooze"]
-    if state != "open" and not given["reason"]:
+    state, snooze = option_values["state"], option_values["snooze"]
+    if state != "open" and not option_values["reason"]:
         raise BadInput(
             f"--state {state} requires --reason",
             "describe the work in progress, or why the item can wait",
         )
     if state != "snoozed" and snooze is not None:
-        raise BadInput("--duration requires --state snoozed", "DROPHINT")
+        raise BadInput("--duration requires --state snoozed")
     if state == "snoozed" and (snooze is None or seconds_of(snooze) <= 0):
-        raise BadInput("--state snoozed requires a positive --duration, such as 2h", "DROPHINT")
-    reply = send(session, attention_pb2.MarkAttentionItemRequest(), given)
-    done = _STATE_MESSAGES[state].format(format_time(reply.item.mark.snooze_until))
-    present_write(session, reply, f"{_format_kind(reply.item)} of {reply.item.resource} {done}")
+        raise BadInput("--state snoozed requires a positive --duration, such as 2h")
+    reply = send(session, attention_pb2.MarkAttentionItemRequest(), option_values)
+    outcome = _STATE_MESSAGES[state].format(format_time(reply.item.mark.snooze_until))
+    present_write(session, reply, f"{_format_kind(reply.item)} of {reply.item.resource} {outcome}")

@@ -153,8 +153,8 @@ def download_and_verify(
                     file.write(chunk.data)
                     received_bytes += len(chunk.data)
                     progress.update(task, total=size_bytes, completed=received_bytes)
-            except Refused as refused:
-                if not refused.is_retryable_elsewhere or (
+            except Refused as error:
+                if not error.is_retryable_elsewhere or (
                     received_bytes == start_offset and stalled_attempts + 1 >= MAX_STALLED_ATTEMPTS
                 ):
                     raise

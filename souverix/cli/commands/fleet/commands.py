@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -10,11 +11,6 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.command_waits import (
-    estimate_completion_s,
-    format_delivery_delay,
-    print_delivery_delays,
-)
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.component_options import (
     ComponentEdits,
@@ -27,11 +23,12 @@ from souverix.cli.documents import refuse_secret
 from souverix.cli.encryption import for_domain, for_node
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
-from souverix.cli.output.times import format_time_with_age, parse_duration, seconds_of
+from souverix.cli.output.times import format_time, format_time_with_age, parse_duration, seconds_of
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
+    due,
     present_details,
     present_rows,
     present_write,
@@ -41,12 +38,24 @@ from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
 from souverix.client.errors import BadInput, ClientError, WaitedTooLong
-from souverix.formatting import counted, enum_field_name, format_duration, whole_numbers
+from souverix.formatting import (
+    counted,
+    enum_field_name,
+    format_duration,
+    format_exact_duration,
+    format_whole_duration,
+    whole_numbers,
+)
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2, node_pb2
 
 # Extra wait after a command expires, so that results can propagate back from the delivering controller.
 WAIT_MARGIN_S = 30.0
+#: The maximum number of delays to print. Delays that require user action are printed first.
+MAX_DELAYS_SHOWN = 5
+
+#: Added to the expected delivery time when suggesting a TTL, in case the link comes up late.
+TTL_MARGIN_S = 300
 
 
 def _format_progress(command: command_pb2.Command) -> str:
@@ -194,7 +203,7 @@ def _issue_command(
             "include subdomains)",
         )
     if option_values["include_subtree"] and not domain:
-        raise BadInput("--subtree requires --domain", "DROPHINT")
+        raise BadInput("--subtree requires --domain")
     semantics = option_values.pop("semantics") or "AT_LEAST_ONCE"
     request = command_pb2.IssueCommandRequest(
         action=action, semantics=f"DELIVERY_SEMANTICS_{semantics}"
@@ -291,26 +300,28 @@ def _require_success(command: command_pb2.Command) -> None:
 @group.command("ping")
 @option("--text TEXT", "Text for the nodes to echo back, up to 1 KiB.", "payload", default="")
 @_issue_options
-def ping(session: Session, payload: str, **given: Any) -> None:
+def ping(session: Session, payload: str, **option_values: Any) -> None:
     """Ping nodes to test round-trip connectivity.
 
     \b
     souverixctl command ping a1-gw-1 a1-gw-2 --wait
     souverixctl command ping --domain region-a --subtree --at-most-once --ttl 1h
     """
-    _issue_command(session, command_pb2.Action(ping=command_pb2.Ping(payload=payload)), given)
+    _issue_command(
+        session, command_pb2.Action(ping=command_pb2.Ping(payload=payload)), option_values
+    )
 
 
 @group.command("refresh-inventory")
 @_issue_options
-def refresh_inventory(session: Session, **given: Any) -> None:
+def refresh_inventory(session: Session, **option_values: Any) -> None:
     """Make nodes rescan their inventory and send a full report, even if nothing has changed.
 
     \b
     souverixctl command refresh-inventory --domain edge-zone-a1 --wait
     """
     action = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
-    _issue_command(session, action, given)
+    _issue_command(session, action, option_values)
 
 
 @group.command("apply-config")
@@ -319,7 +330,7 @@ def refresh_inventory(session: Session, **given: Any) -> None:
 @_override_option
 @_issue_options
 @yes_option
-def apply_config(session: Session, **given: Any) -> None:
+def apply_config(session: Session, **option_values: Any) -> None:
     """Replace the configuration of components on nodes. Secret values require a single node or --domain.
 
     Delivery to a node is deferred while changes to it are blocked, so choose a --ttl long enough to reach the next
@@ -329,25 +340,25 @@ def apply_config(session: Session, **given: Any) -> None:
     souverixctl command apply-config a1-gw-1 --config-file sip=gw.yaml --wait
     souverixctl command apply-config a1-gw-1 --config sip:log.level=debug --ttl 17h
     """
-    nodes = given["nodes"]
+    nodes = option_values["nodes"]
     is_single_node = len(nodes) == 1
     encrypt = (
         for_node(session, options.full_name("nodes/*", nodes[0]))
         if is_single_node
         else refuse_secret
     )
-    if given["domain"]:
-        encrypt = for_domain(session, given["domain"], given["key_holder"])
-    if not (edits := ComponentEdits(given, encrypt)):
+    if option_values["domain"]:
+        encrypt = for_domain(session, option_values["domain"], option_values["key_holder"])
+    if not (edits := ComponentEdits(option_values, encrypt)):
         raise BadInput(
             "no configuration specified", "use --config-file NAME=FILE or --config NAME:KEY=VALUE"
         )
     spec = node_pb2.DesiredState()
-    edits.apply_to(spec, lambda: _fetch_target_components(session, given))
+    edits.apply_to(spec, lambda: _fetch_target_components(session, option_values))
     action = command_pb2.Action()
     for name, component in spec.components.items():
         action.apply_config.components[name].document.CopyFrom(component.configuration)
-    _issue_command(session, action, given)
+    _issue_command(session, action, option_values)
 
 
 def _fetch_target_components(session: Session, option_values: dict[str, Any]) -> set[str]:
@@ -366,7 +377,7 @@ def _fetch_target_components(session: Session, option_values: dict[str, Any]) ->
 @_override_option
 @_issue_options
 @yes_option
-def apply_desired(session: Session, **given: Any) -> None:
+def apply_desired(session: Session, **option_values: Any) -> None:
     """Make nodes apply their desired configuration, policy and component versions.
 
     The desired state is resolved when the command is delivered. A node without a desired state rejects the command.
@@ -378,7 +389,9 @@ def apply_desired(session: Session, **given: Any) -> None:
     souverixctl command apply-desired --domain region-a --subtree --wait
     """
     _issue_command(
-        session, command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState()), given
+        session,
+        command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState()),
+        option_values,
     )
 
 
@@ -387,7 +400,7 @@ def apply_desired(session: Session, **given: Any) -> None:
 @_override_option
 @_issue_options
 @yes_option
-def restart(session: Session, component: str, **given: Any) -> None:
+def restart(session: Session, component: str, **option_values: Any) -> None:
     """Restart the agent or a component on nodes.
 
     An agent reports the result after it reconnects. A component is restarted by its updater and must be healthy
@@ -398,14 +411,14 @@ def restart(session: Session, component: str, **given: Any) -> None:
     souverixctl command restart --component gateway --filter 'version < 2.0' --dry-run
     """
     _issue_command(
-        session, command_pb2.Action(restart=command_pb2.Restart(component=component)), given
+        session, command_pb2.Action(restart=command_pb2.Restart(component=component)), option_values
     )
 
 
 @group.command("collect-logs")
 @_issue_options
 @yes_option
-def collect_logs(session: Session, **given: Any) -> None:
+def collect_logs(session: Session, **option_values: Any) -> None:
     """Collect the logs listed in each node's agent configuration.
 
     Each node packs the tail of its logs into an archive that you can then download.
@@ -414,7 +427,9 @@ def collect_logs(session: Session, **given: Any) -> None:
     souverixctl command collect-logs a1-gw-1 --wait
     souverixctl get blob a1-gw-1 --name logs --out logs.tar.gz
     """
-    _issue_command(session, command_pb2.Action(collect_logs=command_pb2.CollectLogs()), given)
+    _issue_command(
+        session, command_pb2.Action(collect_logs=command_pb2.CollectLogs()), option_values
+    )
 
 
 @group.command("run-script")
@@ -422,7 +437,7 @@ def collect_logs(session: Session, **given: Any) -> None:
 @_override_option
 @_issue_options
 @yes_option
-def run_script(session: Session, script: str, **given: Any) -> None:
+def run_script(session: Session, script: str, **option_values: Any) -> None:
     """Run a script on nodes. The script must be allowed in each node's agent configuration.
 
     The result contains the tail of the script's output. Use `describe command` to see the full result.
@@ -432,7 +447,7 @@ def run_script(session: Session, script: str, **given: Any) -> None:
     souverixctl command run-script --domain region-a --subtree --script clean-cache --at-most-once
     """
     _issue_command(
-        session, command_pb2.Action(run_script=command_pb2.RunScript(script=script)), given
+        session, command_pb2.Action(run_script=command_pb2.RunScript(script=script)), option_values
     )
 
 
@@ -440,7 +455,7 @@ def run_script(session: Session, script: str, **given: Any) -> None:
 @COMMANDS.argument
 @options.reason_option
 @options.change_options
-def cancel(session: Session, **given: Any) -> None:
+def cancel(session: Session, **option_values: Any) -> None:
     """Cancel a command. Nodes that have already received it are asked to stop.
 
     COMMAND is an ID from `get commands`. Exits with code 4 if the command has already finished.
@@ -448,9 +463,9 @@ def cancel(session: Session, **given: Any) -> None:
     \b
     souverixctl command cancel 6f3c… --reason "wrong zone"
     """
-    reply = send(session, command_pb2.CancelCommandRequest(), given)
-    done = f"cancellation of {reply.command.id} requested; now {_format_delivery_states(reply.command)}"
-    present_write(session, reply, done)
+    reply = send(session, command_pb2.CancelCommandRequest(), option_values)
+    outcome = f"cancellation of {reply.command.id} requested; now {_format_delivery_states(reply.command)}"
+    present_write(session, reply, outcome)
 
 
 @verbs.get.command("commands")
@@ -459,7 +474,7 @@ def cancel(session: Session, **given: Any) -> None:
 @option("--node NODE", "Show only commands that target this node.")
 @option("--open", "Show only unfinished commands.", "only_open")
 @listing.options(command_pb2.ListCommandsRequest, watch=True)
-def get_commands(session: Session, name: str, only_open: bool, **given: Any) -> None:
+def get_commands(session: Session, name: str, only_open: bool, **option_values: Any) -> None:
     """List commands, newest first, or show one command's status on each target.
 
     -w requires a command ID. The watch ends when the command finishes, and exits with code 1 if any target did not
@@ -469,18 +484,20 @@ def get_commands(session: Session, name: str, only_open: bool, **given: Any) -> 
     souverixctl get commands --open
     souverixctl get command 6f3c… -w
     """
-    if name and COMMANDS.watches_one(given):
+    if name and COMMANDS.watches_one(option_values):
         _watch_command(session, name)
     elif name:
         _present_command(session, name)
-    elif given["watch"]:
+    elif option_values["watch"]:
         raise BadInput(
             "--watch requires a command ID", "find the ID with `souverixctl get commands`"
         )
     else:
         states = ("PENDING", "DISPATCHED") if only_open else ()
         request = command_pb2.ListCommandsRequest()
-        listing.send_list(session, request, {**given, "states": states}, COLUMNS, "no commands")
+        listing.send_list(
+            session, request, {**option_values, "states": states}, COLUMNS, "no commands"
+        )
 
 
 @verbs.describe.command("command")
@@ -537,3 +554,52 @@ def _present_command(
         show_table(session, DELIVERY_COLUMNS, deliveries.deliveries, empty_note)
         print_delivery_delays(session, command)
     return command
+
+
+def format_delivery_delay(wait: command_pb2.CommandWait) -> str:
+    """Describes a delivery delay: the affected nodes, the cause and the expected times."""
+    text = f"{counted(wait.node_count, 'node')} in {wait.domain} ({wait.cause})"
+    if not wait.HasField("delivery_time"):
+        return f"{text}: delivery time unknown"
+    arrival, result = due(wait, "delivery_time"), due(wait, "result_time")
+    if arrival == "now":
+        return f"{text}: result expected {result}"
+    return f"{text}: delivery expected {arrival}" + (
+        "" if wait.expires_first or result == arrival else f", result {result}"
+    )
+
+
+def print_delivery_delays(session: Session, command: command_pb2.Command) -> None:
+    """Prints a command's delivery delays, as warnings if the command could expire before it is delivered."""
+    waits = sorted(
+        command.waits, key=lambda wait: (not wait.expires_first, wait.HasField("delivery_time"))
+    )
+    ttl_ms = command.expire_time.ToMilliseconds() - command.issue_time.ToMilliseconds()
+    ttl_description = f"TTL is {format_whole_duration(ttl_ms / 1000)} (expires at {format_time(command.expire_time)})"
+    for wait in waits[:MAX_DELAYS_SHOWN]:
+        if wait.expires_first:
+            needed_s = wait.delivery_time.seconds - command.issue_time.seconds + TTL_MARGIN_S
+            ttl = format_exact_duration(math.ceil(needed_s / 60) * 60)
+            session.output.warn(
+                f"the command will expire before it reaches {format_delivery_delay(wait)}, but its {ttl_description}. "
+                f"Reissue it for these nodes with --ttl {ttl}"
+            )
+        elif wait.HasField("delivery_time"):
+            session.output.note(
+                f"waiting for {format_delivery_delay(wait)}; the command's {ttl_description}"
+            )
+        else:
+            session.output.warn(
+                f"waiting for {format_delivery_delay(wait)}; the command's {ttl_description}. Check the link with "
+                "`souverixctl federation status`, and use a longer --ttl if the outage may continue"
+            )
+    if len(waits) > MAX_DELAYS_SHOWN:
+        omitted = counted(len(waits) - MAX_DELAYS_SHOWN, "more delay")
+        session.output.note(f"{omitted} not shown; see: souverixctl describe command {command.id}")
+
+
+def estimate_completion_s(command: command_pb2.Command) -> float:
+    """Returns the seconds from a command's issue time to its expiry or its last expected result, whichever is later."""
+    times = (command.expire_time, *(wait.result_time for wait in command.waits))
+    end_ms: int = max(timestamp.ToMilliseconds() for timestamp in times)
+    return max(0.0, (end_ms - command.issue_time.ToMilliseconds()) / 1000)

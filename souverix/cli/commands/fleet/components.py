@@ -75,10 +75,10 @@ PACKAGE_CHANGE_COLUMNS = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER
 @suppressed_option
 @projections.node_options()
 @projections.window_options(
-    no_past="use `souverixctl get sboms NODE` to see a node's earlier SBOMs"
+    no_history_hint="use `souverixctl get sboms NODE` to see a node's earlier SBOMs"
 )
 @listing.options(artifact_pb2.FindAffectedNodesRequest, of_nodes=True)
-def get_affected_nodes(session: Session, **given: Any) -> None:
+def get_affected_nodes(session: Session, **option_values: Any) -> None:
     """List nodes that have a package or vulnerability, either on the host or in a running release.
 
     PACKAGE is a name or a package URL such as pkg:deb/debian/openssl?distro=debian-12. It also matches packages built
@@ -98,45 +98,49 @@ def get_affected_nodes(session: Session, **given: Any) -> None:
     souverixctl get affected-nodes 'pkg:deb/debian/gcc-12?arch=source' '<12.2.0-14+deb12u1'
     souverixctl get affected-nodes pkg:pypi/cryptography '<42' --unknown -o json
     """
-    if is_vulnerability_id(given["purl"]):
-        _list_vulnerable_nodes(session, given)
+    if is_vulnerability_id(option_values["purl"]):
+        _list_vulnerable_nodes(session, option_values)
         return
-    if given["include_suppressed"]:
-        raise BadInput("--suppressed applies only to vulnerabilities, not to packages", "DROPHINT")
+    if option_values["include_suppressed"]:
+        raise BadInput("--suppressed applies only to vulnerabilities, not to packages")
     request = artifact_pb2.FindAffectedNodesRequest()
     reply = send_list(
-        session, request, given, AFFECTED_NODE_COLUMNS, "no nodes are known to have this package"
+        session,
+        request,
+        option_values,
+        AFFECTED_NODE_COLUMNS,
+        "no nodes are known to have this package",
     )
     if session.output.is_table:
-        _print_counts(session, reply.counts, given)
+        _print_counts(session, reply.counts, option_values)
         if reply.HasField("oldest_sbom_time"):
             session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")
-        if reply.counts.unknown_not_covered and not given["purl"].startswith("pkg:"):
+        if reply.counts.unknown_not_covered and not option_values["purl"].startswith("pkg:"):
             session.output.note(
                 "a bare name can match any package type; use a package URL to also identify unaffected nodes"
             )
     note_freshness(session, reply)
 
 
-def _list_vulnerable_nodes(session: Session, given: Mapping[str, Any]) -> None:
-    if given["version_range"]:
+def _list_vulnerable_nodes(session: Session, option_values: Mapping[str, Any]) -> None:
+    if option_values["version_range"]:
         raise BadInput(
-            f"RANGE cannot be used with vulnerability ID {given['purl']}, because its advisories "
+            f"RANGE cannot be used with vulnerability ID {option_values['purl']}, because its advisories "
             "define the affected versions",
             "remove RANGE, or use a package URL if you meant a package with this name",
         )
-    request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=given["purl"])
+    request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=option_values["purl"])
     reply = send_list(
-        session, request, given, AFFECTED_NODE_COLUMNS, "no nodes are known to be affected"
+        session, request, option_values, AFFECTED_NODE_COLUMNS, "no nodes are known to be affected"
     )
     if session.output.is_table:
-        _print_counts(session, reply.counts, given)
+        _print_counts(session, reply.counts, option_values)
         print_findings(session, reply)
     note_freshness(session, reply)
 
 
 def _print_counts(
-    session: Session, counts: artifact_pb2.ExposureCounts, given: Mapping[str, Any]
+    session: Session, counts: artifact_pb2.ExposureCounts, option_values: Mapping[str, Any]
 ) -> None:
     """Prints the exposure totals, with unknown nodes broken down by cause."""
     unknown_counts = {
@@ -154,7 +158,7 @@ def _print_counts(
         f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} "
         f"unaffected{suppressed}; unknown: {text or 'none'}"
     )
-    if unknown_in(counts) and not given["include_unknown"]:
+    if unknown_in(counts) and not option_values["include_unknown"]:
         session.output.note(
             "use --unknown to list the nodes with unknown exposure and the reason for each"
         )
@@ -167,7 +171,7 @@ def _print_counts(
 )
 @option("--component NAME", "Compare this component's SBOMs instead of the host's.")
 @listing.options()
-def get_sboms(session: Session, name: str, **given: Any) -> None:
+def get_sboms(session: Session, name: str, **option_values: Any) -> None:
     """Show a node's SBOM history, newest first, and the package changes between two SBOMs.
 
     The history covers the host and its components. To download the host SBOM, use `get blob NODE --name sbom`.
@@ -177,8 +181,8 @@ def get_sboms(session: Session, name: str, **given: Any) -> None:
     souverixctl get sboms a1-gw-1 --component gateway
     """
     request = artifact_pb2.GetSbomLineageRequest(node=name.removeprefix("nodes/"))
-    reply = send(session, request, given)
-    component = given["component"] or ""
+    reply = send(session, request, option_values)
+    component = option_values["component"] or ""
 
     def show() -> None:
         versions = [*reply.versions, *reply.releases]
@@ -205,14 +209,16 @@ def get_sboms(session: Session, name: str, **given: Any) -> None:
 @projections.node_options()
 @projections.window_options()
 @listing.options(artifact_pb2.ListUnverifiedNodesRequest, of_nodes=True)
-def list_unverified(session: Session, **given: Any) -> None:
+def list_unverified(session: Session, **option_values: Any) -> None:
     """List nodes that have an unverified or unmeasured component.
 
     \b
     souverixctl get unverified-nodes --domain region-a
     """
     request = artifact_pb2.ListUnverifiedNodesRequest()
-    reply = send_list(session, request, given, UNVERIFIED_NODE_COLUMNS, "no unverified nodes found")
+    reply = send_list(
+        session, request, option_values, UNVERIFIED_NODE_COLUMNS, "no unverified nodes found"
+    )
     if session.output.is_table:
         session.output.line(
             f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with unverified software,"

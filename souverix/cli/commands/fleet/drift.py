@@ -104,7 +104,7 @@ def get_drift(
     include_subtree: bool,
     watch: bool,
     limit: int,
-    **selected: Any,
+    **selection: Any,
 ) -> None:
     """Show a domain's drift summary and its nodes with known or unknown drift, or show one node's drift by field.
 
@@ -120,26 +120,26 @@ def get_drift(
     souverixctl get drift edge-zone-a1 --as-of 2h
     """
     if watch:
-        options.refuse_past(selected)
+        options.refuse_past(selection)
     target = projections.resolve_target(target, domain, "domains/")
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
     domains = (
-        None if is_node else _try_fetch_domains(session, target, include_subtree, limit, selected)
+        None if is_node else _try_fetch_domains(session, target, include_subtree, limit, selection)
     )
     if domains is None:
         try:
-            _show_node(session, target.removeprefix("nodes/"), watch, selected)
-        except Refused as refused:
-            if refused.code in DOMAIN_NOT_FOUND_CODES and not is_node:
-                refused.next_step = (
+            _show_node(session, target.removeprefix("nodes/"), watch, selection)
+        except Refused as error:
+            if error.code in DOMAIN_NOT_FOUND_CODES and not is_node:
+                error.next_step = (
                     f"no domain or node named {target} is visible to you; see `souverixctl get "
                     "domains` and `souverixctl get nodes`"
                 )
             raise
     elif watch:
         request = build_node_list_request(
-            domains, domain, include_subtree, DRIFTING_FILTER, selected
+            domains, domain, include_subtree, DRIFTING_FILTER, selection
         )
         if request.include_members:
             session.output.warn(
@@ -147,22 +147,18 @@ def get_drift(
             )
         _watch_nodes(session, domain=domain, include_subtree=include_subtree, filter=request.filter)
     else:
-        _show_domains(session, domains, domain, include_subtree, limit, selected)
+        _show_domains(session, domains, domain, include_subtree, limit, selection)
 
 
 def _try_fetch_domains(
-    session: Session, target: str, subtree: bool, limit: int, selected: Mapping[str, Any]
+    session: Session, target: str, subtree: bool, limit: int, selection: Mapping[str, Any]
 ) -> domain_pb2.ListDomainsResponse | None:
     """Fetches domain summaries, or returns None if `target` is not a visible domain and could be a node name."""
     try:
         domain = target.removeprefix("domains/")
-        return fetch_domains(session, domain, limit, subtree=subtree, **selected)
-    except Refused as refused:
-        if (
-            refused.code not in DOMAIN_NOT_FOUND_CODES
-            or not target
-            or target.startswith("domains/")
-        ):
+        return fetch_domains(session, domain, limit, subtree=subtree, **selection)
+    except Refused as error:
+        if error.code not in DOMAIN_NOT_FOUND_CODES or not target or target.startswith("domains/"):
             raise
         return None
 
@@ -173,9 +169,9 @@ def _show_domains(
     domain: str,
     subtree: bool,
     limit: int,
-    selected: Mapping[str, Any],
+    selection: Mapping[str, Any],
 ) -> None:
-    request = build_node_list_request(domains, domain, subtree, DRIFTING_FILTER, selected)
+    request = build_node_list_request(domains, domain, subtree, DRIFTING_FILTER, selection)
     nodes_reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
         session.output.document(
@@ -193,9 +189,9 @@ def _show_domains(
     note_freshness(session, domains)
 
 
-def _show_node(session: Session, id: str, watch: bool, selected: Mapping[str, Any]) -> None:
-    reply, node = NODES.fetch(session, f"nodes/{id}", as_of_time=selected["as_of_time"])
-    listing.refuse_selector(selected)
+def _show_node(session: Session, id: str, watch: bool, selection: Mapping[str, Any]) -> None:
+    reply, node = NODES.fetch(session, f"nodes/{id}", as_of_time=selection["as_of_time"])
+    listing.refuse_selector(selection)
 
     def show_parts() -> None:
         show_table(session, NODE_COLUMNS, [node])
@@ -214,8 +210,8 @@ def _show_node(session: Session, id: str, watch: bool, selected: Mapping[str, An
         present(session, reply, show_parts)
 
 
-def _watch_nodes(session: Session, **selected: Any) -> None:
-    request = node_pb2.WatchNodesRequest(read_mask=NODE_FIELDS, **selected)
+def _watch_nodes(session: Session, **selection: Any) -> None:
+    request = node_pb2.WatchNodesRequest(read_mask=NODE_FIELDS, **selection)
     listing.send_watch(session, request, {}, NODE_COLUMNS)
 
 
@@ -235,7 +231,7 @@ def _watch_nodes(session: Session, **selected: Any) -> None:
     "Accept any value for the field. By default, only the node's current value is accepted.",
 )
 @options.change_options
-def create_waiver(session: Session, **given: Any) -> None:
+def create_waiver(session: Session, **option_values: Any) -> None:
     """Temporarily accept drift in one field of a node.
 
     Specify FIELD as shown by `get drift NODE`. With --any-value, FIELD can also be a nested configuration object or the
@@ -245,23 +241,25 @@ def create_waiver(session: Session, **given: Any) -> None:
     souverixctl create waiver a1-gw-1 components.sip.target_version --reason "fails on rev B" --duration 30d
     souverixctl create waiver a1-gw-1 components.sip.configuration.log --any-value --reason "debugging" --duration 12h
     """
-    reply = send(session, node_pb2.WaiveDriftRequest(), given)
-    until = format_time(given["expire_time"])
-    present_write(session, reply, f"{given['field']} on {reply.node.id} waived until {until}")
+    reply = send(session, node_pb2.WaiveDriftRequest(), option_values)
+    until = format_time(option_values["expire_time"])
+    present_write(
+        session, reply, f"{option_values['field']} on {reply.node.id} waived until {until}"
+    )
 
 
 @verbs.delete.command("waiver")
 @options.node_argument
 @click.argument("field", metavar="FIELD")
 @options.change_options
-def delete_waiver(session: Session, **given: Any) -> None:
+def delete_waiver(session: Session, **option_values: Any) -> None:
     """Revoke a drift waiver, so that the field is reported as drift again.
 
     \b
     souverixctl delete waiver a1-gw-1 components.sip.target_version
     """
-    reply = send(session, node_pb2.RevokeDriftWaiverRequest(), given)
-    present_write(session, reply, f"waiver for {given['field']} on {reply.node.id} revoked")
+    reply = send(session, node_pb2.RevokeDriftWaiverRequest(), option_values)
+    present_write(session, reply, f"waiver for {option_values['field']} on {reply.node.id} revoked")
 
 
 def show_differences(session: Session, drift: drift_pb2.Drift) -> None:

@@ -5,7 +5,7 @@ The commands that manage declared edges are in `relationships`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import click
@@ -19,9 +19,10 @@ from souverix.cli.commands.fleet.graph_drawing import (
     draw_tree,
     edge_health,
     edge_source,
+    format_edge,
+    format_vertex,
     render_dot,
 )
-from souverix.cli.commands.fleet.graph_watching import watch_graph
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Key
@@ -83,6 +84,8 @@ direction_option = option(
     type=options.EnumChoice(graph_pb2.EdgeDirection),
     default="both",
 )
+#: A vertex name, or an edge's (source, target, type, relationship).
+GraphItemKey = str | tuple[str, str, int, str]
 
 
 def depth_option(default: int, help: str) -> Decorator:
@@ -98,8 +101,8 @@ def query_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
         return call(vertex)
     try:
         return call(f"domains/{vertex}")
-    except Refused as refused:
-        if refused.code is not StatusCode.NOT_FOUND:
+    except Refused as error:
+        if error.code is not StatusCode.NOT_FOUND:
             raise
         return call(f"nodes/{vertex}")
 
@@ -126,7 +129,13 @@ def query_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
 @listing.options(watch=True, of_nodes=True)
 @options.limit_option
 def get_graph(
-    session: Session, vertex: str, grouped: bool, dot: bool, watch: bool, limit: int, **given: Any
+    session: Session,
+    vertex: str,
+    grouped: bool,
+    dot: bool,
+    watch: bool,
+    limit: int,
+    **option_values: Any,
 ) -> None:
     """Show the fleet graph around a vertex, with the health of each edge.
 
@@ -140,31 +149,30 @@ def get_graph(
     souverixctl get graph region-a --kind domain --kind controller --watch
     souverixctl get graph region-a --kind domain --kind controller --dot > fleet.dot
     """
-    vertex = projections.resolve_target(vertex, given["domain"], "domains/")
+    vertex = projections.resolve_target(vertex, option_values["domain"], "domains/")
     source = click.get_current_context().get_parameter_source
     if grouped and any(
         source(name) is ParameterSource.COMMANDLINE for name in _OPTIONS_INCOMPATIBLE_WITH_GROUPED
     ):
         raise BadInput(
-            "--grouped cannot be combined with --depth, --type, --kind, --direction, --limit or --watch",
-            "DROPHINT",
+            "--grouped cannot be combined with --depth, --type, --kind, --direction, --limit or --watch"
         )
     if watch:
-        options.refuse_past(given)
+        options.refuse_past(option_values)
         if dot or session.output.rows_only:
-            raise BadInput("--watch cannot be combined with --dot, -o name or -o csv", "DROPHINT")
-        _watch_vertex(session, vertex, given)
+            raise BadInput("--watch cannot be combined with --dot, -o name or -o csv")
+        _watch_vertex(session, vertex, option_values)
         return
     request = graph_pb2.GetGraphRequest()
 
     def call(root: str) -> graph_pb2.GetGraphResponse:
-        fill(request, {**given, "root": root})
+        fill(request, {**option_values, "root": root})
         return session.connection.fetch_all(request, limit)
 
     reply: Any
     if grouped:
-        given["domain"] = vertex.removeprefix("domains/")
-        reply = send(session, graph_pb2.GetGroupedGraphRequest(include_subtree=True), given)
+        option_values["domain"] = vertex.removeprefix("domains/")
+        reply = send(session, graph_pb2.GetGroupedGraphRequest(include_subtree=True), option_values)
     else:
         reply = query_vertex(vertex, call)
     if session.output.prints_names:
@@ -211,7 +219,7 @@ def _watch_vertex(session: Session, vertex: str, option_values: dict[str, Any]) 
 @depth_option(32, "Maximum number of edges between the failed vertex and an affected vertex.")
 @options.limit_option
 @listing.options()
-def get_impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
+def get_impact(session: Session, vertex: str, limit: int, **option_values: Any) -> None:
     """Show which vertices would be affected, directly or indirectly, if a vertex failed.
 
     LOST means that the affected vertex would have no edge of that type left. If VERTEX is a domain, everything in the
@@ -224,7 +232,7 @@ def get_impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
     request = graph_pb2.GetImpactRequest()
 
     def call(name: str) -> graph_pb2.GetImpactResponse:
-        fill(request, {**given, "vertex": name})
+        fill(request, {**option_values, "vertex": name})
         return session.connection.fetch_all(request, limit)
 
     reply = query_vertex(vertex, call)
@@ -242,7 +250,7 @@ def get_impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
 @depth_option(8, "Maximum number of edges in a path.")
 @option("--limit N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
 @listing.options(formats=[Format.CSV])
-def get_paths(session: Session, start: str, end: str, **given: Any) -> None:
+def get_paths(session: Session, start: str, end: str, **option_values: Any) -> None:
     """Show the shortest paths between two vertices, with the health of each edge.
 
     Bare names refer to nodes. Without --type, paths follow signaling, media, control and bypass edges.
@@ -251,7 +259,7 @@ def get_paths(session: Session, start: str, end: str, **given: Any) -> None:
     souverixctl get paths a1-gw-1 a1-core-1
     """
     ends = {"from": _qualify_vertex_name(start), "to": _qualify_vertex_name(end)}
-    reply = send(session, graph_pb2.FindPathsRequest(), {**given, **ends})
+    reply = send(session, graph_pb2.FindPathsRequest(), {**option_values, **ends})
 
     def show_paths() -> None:
         for number, path in enumerate(reply.paths, 1):
@@ -264,7 +272,7 @@ def get_paths(session: Session, start: str, end: str, **given: Any) -> None:
                     coloured(edge_health(edge)),
                 )
         if not reply.paths:
-            session.output.note(f"no path with at most {counted(given['depth'], 'edge')}")
+            session.output.note(f"no path with at most {counted(option_values['depth'], 'edge')}")
 
     if session.output.rows_only:
         rows = [
@@ -281,3 +289,86 @@ def get_paths(session: Session, start: str, end: str, **given: Any) -> None:
 
 def _qualify_vertex_name(name: str) -> str:
     return name if name.partition("/")[0] in VERTEX_COLLECTIONS else f"nodes/{name}"
+
+
+def watch_graph(session: Session, request: graph_pb2.WatchGraphRequest) -> None:
+    """Prints the graph for `request`, then prints each change until interrupted. Raises Refused."""
+    view = _GraphView()
+    replies = session.connection.watch(request, opened=view.opened)
+    for reply in replies:
+        if not session.output.is_table:
+            session.output.stream_message(reply)
+            continue
+        for line in view.apply(reply):
+            session.output.line(line)
+        if view.is_first_bookmark:
+            session.output.show(draw_tree(view.snapshot()))
+            note_freshness(session, reply.bookmark)
+        if reply.bookmark.truncated and not view.warned:
+            view.warned = True
+            session.output.warn(
+                "the result is truncated to the nearest 1,000 vertices; start from a subdomain, or "
+                "narrow the watch with --type, --kind or --depth"
+            )
+
+
+class _GraphView:
+    """A local copy of the watched graph, used to work out what each response changes."""
+
+    def __init__(self) -> None:
+        self._items: dict[GraphItemKey, Any] = {}
+        #: Items from a previous stream that the current stream has not resent yet. None until its first response.
+        self._unconfirmed: set[GraphItemKey] | None = None
+        self._drawn = False
+        self.is_first_bookmark = False
+        self.warned = False
+
+    def opened(self) -> None:
+        """Handles the start of a new stream, which either resumes the previous stream or resends the whole graph."""
+        self._unconfirmed = None
+
+    def snapshot(self) -> graph_pb2.GetGraphResponse:
+        """Returns the whole graph, nearest vertices first."""
+        vertices = [item for key, item in self._items.items() if isinstance(key, str)]
+        edges = [item for key, item in self._items.items() if not isinstance(key, str)]
+        vertices.sort(key=lambda vertex: (vertex.distance, vertex.name))
+        return graph_pb2.GetGraphResponse(vertices=vertices, edges=edges)
+
+    def apply(self, response: graph_pb2.WatchGraphResponse) -> Iterator[Text]:
+        """Applies a watch response. Once the initial graph has been drawn, yields one line per change."""
+        kind = response.WhichOneof("step")
+        if self._unconfirmed is None:
+            self._unconfirmed = set() if kind == "bookmark" else set(self._items)
+        self.is_first_bookmark = False
+        if kind == "vertex" or kind == "edge":
+            item = getattr(response, kind)
+            key = _item_key(item)
+            before = self._items.get(key)
+            self._items[key] = item
+            self._unconfirmed.discard(key)
+            if self._drawn and before != item:
+                yield Text("~ " if before else "+ ").append_text(_format_item(item, before))
+        elif kind == "bookmark":
+            for removed in sorted(self._unconfirmed, key=str):
+                yield from self._drop(removed)
+            self._unconfirmed.clear()
+            self.is_first_bookmark, self._drawn = not self._drawn, True
+        elif kind is not None:
+            yield from self._drop(response.removed_vertex or _item_key(response.removed_edge))
+
+    def _drop(self, key: GraphItemKey) -> Iterator[Text]:
+        removed = self._items.pop(key, None)
+        if removed is not None:
+            if isinstance(removed, graph_pb2.Edge):
+                removed.ClearField("health")
+            yield Text("- ").append_text(_format_item(removed))
+
+
+def _item_key(item: Any) -> GraphItemKey:
+    if isinstance(item, graph_pb2.Vertex):
+        return item.name
+    return (edge_source(item), item.to, item.type, item.relationship)
+
+
+def _format_item(item: Any, before: Any = None) -> Text:
+    return format_vertex(item) if isinstance(item, graph_pb2.Vertex) else format_edge(item, before)

@@ -236,15 +236,15 @@ def get_history(
 )
 @options.limit_option
 @listing.options(formats=[Format.CSV])
-def get_observations(session: Session, **given: Any) -> None:
+def get_observations(session: Session, **option_values: Any) -> None:
     """List the observations reported by a node, newest first.
 
     \b
     souverixctl get observations a1-gw-1 --type inventory --limit 5 -o yaml
     """
     request = node_pb2.ListNodeEventsRequest()
-    fill(request, given)
-    reply = session.connection.fetch_all(request, given["limit"])
+    fill(request, option_values)
+    reply = session.connection.fetch_all(request, option_values["limit"])
     present_rows(session, reply, event_columns(reply.events), reply.events, "no observations")
     note_freshness(session, reply)
 
@@ -282,7 +282,7 @@ TIMELINE_COLUMNS: Columns = {
 )
 @option("--until TIME", "Show only events received before this time.", "end_time", type=time_ago)
 @listing.options(node_pb2.ListEventsRequest, limit=100, of_nodes=True, formats=[Format.CSV])
-def get_events(session: Session, name: str, **given: Any) -> None:
+def get_events(session: Session, name: str, **option_values: Any) -> None:
     """List node events, such as updates, drift, and phase and connectivity changes, newest first.
 
     \b
@@ -290,8 +290,8 @@ def get_events(session: Session, name: str, **given: Any) -> None:
     souverixctl get events --domain region-a --filter tags:lab --kind update --kind drift
     """
     request = node_pb2.ListEventsRequest(node=options.short_name(name))
-    empty_note = f"no events since {format_time(given['start_time'])}"
-    reply = listing.send_list(session, request, given, TIMELINE_COLUMNS, empty_note)
+    empty_note = f"no events since {format_time(option_values['start_time'])}"
+    reply = listing.send_list(session, request, option_values, TIMELINE_COLUMNS, empty_note)
     _print_gap_notes(session, reply)
     note_freshness(session, reply)
 

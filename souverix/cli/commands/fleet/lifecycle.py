@@ -64,8 +64,7 @@ def _validate_transition_options(option_values: dict[str, Any]) -> None:
     flags = [flag for flag, field in details.items() if option_values[field]]
     if len(flags) > 1:
         raise BadInput(
-            f"{' and '.join(flags)} cannot be combined, because they apply to different transitions",
-            "DROPHINT",
+            f"{' and '.join(flags)} cannot be combined, because they apply to different transitions"
         )
 
 
@@ -92,7 +91,7 @@ def _complete_arguments(
 @selection_options
 @_transition_options
 @options.change_options
-def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> None:
+def set_lifecycle(session: Session, arguments: Sequence[str], **option_values: Any) -> None:
     """Change the lifecycle phase of one node or all matching nodes.
 
     For a single node, a transition that is not currently allowed exits with code 4 and lists the allowed transitions.
@@ -104,8 +103,10 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> N
     enter-unscheduled-maintenance, leave-maintenance, degrade, recover, quarantine,
     release-from-quarantine, begin-decommission, begin-emergency-decommission,
     confirm-decommission-step, retire, replace-hardware
-    replace-hardware (which removes the agent's pinned key and the TPM) and --override-attestation require the role
-    domain-admin.
+
+    replace-hardware (which resets the pinned agent key and the TPM binding) and --override-attestation require the
+    domain-admin role.
+
     \b
     souverixctl set lifecycle a1-gw-1 enter-maintenance --duration 4h --reason "new fan"
     souverixctl set lifecycle a1-gw-1 quarantine --reason "bad seal" --exit-condition "firmware 2.1.3"
@@ -119,16 +120,16 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> N
             "to change multiple nodes, select them with --domain, --filter or -l",
         )
     name = options.full_name("nodes/*", nodes[0]) if nodes else ""
-    given["transition"] = _TRANSITION.convert(transition, None, click.get_current_context())
-    _validate_transition_options(given)
+    option_values["transition"] = _TRANSITION.convert(transition, None, click.get_current_context())
+    _validate_transition_options(option_values)
 
-    def write(node: str, given: Mapping[str, Any]) -> node_pb2.TransitionNodeResponse:
-        return send(session, node_pb2.TransitionNodeRequest(name=node), given)
+    def write(node: str, option_values: Mapping[str, Any]) -> node_pb2.TransitionNodeResponse:
+        return send(session, node_pb2.TransitionNodeRequest(name=node), option_values)
 
-    if is_bulk_selection(name, given):
-        change_selected_nodes(session, given, write)
+    if is_bulk_selection(name, option_values):
+        change_selected_nodes(session, option_values, write)
         return
-    reply = write(name, given)
+    reply = write(name, option_values)
     lifecycle = reply.node.lifecycle
     state = f" ({lifecycle.state})" if lifecycle.state else ""
     present_write(

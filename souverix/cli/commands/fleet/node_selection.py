@@ -30,11 +30,9 @@ def is_bulk_selection(name: str, option_values: Mapping[str, Any]) -> bool:
             "either specify one node, or select nodes with --domain, --filter or -l",
         )
     if option_values["include_subtree"] and not option_values["domain"]:
-        raise BadInput("--subtree requires --domain", "DROPHINT")
+        raise BadInput("--subtree requires --domain")
     if is_selection and (option_values["etag"] or options.is_given("request_id")):
-        raise BadInput(
-            "--etag and --request-id can only be used with a single named node", "DROPHINT"
-        )
+        raise BadInput("--etag and --request-id can only be used with a single named node")
     return is_selection
 
 

@@ -36,7 +36,7 @@ _DESIRED_STATE_MASK = FieldMask(paths=["desired_state", "etag"])
 @options.file_option("A node spec or a complete node")
 @combined(*NODES.spec_options)
 @options.write_options
-def create_node(session: Session, file: str | None, **given: Any) -> None:
+def create_node(session: Session, file: str | None, **option_values: Any) -> None:
     """Register a node. If NODE is omitted, the controller generates an ID.
 
     \b
@@ -49,8 +49,8 @@ def create_node(session: Session, file: str | None, **given: Any) -> None:
     )
     if from_file.HasField("desired_state"):
         request.desired_state.CopyFrom(from_file.desired_state)
-    fill(request.spec, given)
-    reply = send(session, request, given)
+    fill(request.spec, option_values)
+    reply = send(session, request, option_values)
     present_write(session, reply, f"node {reply.node.id} created in {reply.node.domain}")
 
 
@@ -59,7 +59,7 @@ def create_node(session: Session, file: str | None, **given: Any) -> None:
 @option("--domain DOMAIN", "The new domain.", required=True)
 @options.reason_option
 @options.change_options
-def move_node(session: Session, **given: Any) -> None:
+def move_node(session: Session, **option_values: Any) -> None:
     """Move a node to another domain.
 
     The move is committed by the master-of-record of the two domains' nearest common ancestor.
@@ -67,7 +67,7 @@ def move_node(session: Session, **given: Any) -> None:
     \b
     souverixctl set placement a1-gw-1 --domain edge-zone-a2 --reason "rewired"
     """
-    reply = send(session, node_pb2.MoveNodeRequest(), given)
+    reply = send(session, node_pb2.MoveNodeRequest(), option_values)
     present_write(session, reply, f"node {reply.node.id} moved to {reply.node.domain}")
 
 
@@ -85,7 +85,7 @@ def move_node(session: Session, **given: Any) -> None:
 )
 @options.change_options
 def set_desired_state(
-    session: Session, name: str, replace: bool, etag: str | None, **given: Any
+    session: Session, name: str, replace: bool, etag: str | None, **option_values: Any
 ) -> None:
     """Set one node's desired state, overriding its policies.
 
@@ -96,15 +96,15 @@ def set_desired_state(
     souverixctl set desired-state a1-gw-1 --version sip=2.1.0
     souverixctl set desired-state a1-gw-1 --config sip:stir.mode=enforce --wait-durable global
     souverixctl set desired-state a1-gw-1 --secret sip:db.password=password.txt
-    souverixctl set desired-state a1-gw-1 --replace   # only the policies decide again
+    souverixctl set desired-state a1-gw-1 --replace   # remove all overrides
     """
-    edits = ComponentEdits(given, for_node(session, name))
+    edits = ComponentEdits(option_values, for_node(session, name))
 
     def write() -> node_pb2.UpdateNodeResponse:
         request = node_pb2.UpdateNodeRequest()
         changed = request.node
         changed.name, changed.etag = name, etag or ""
-        set_paths = fill(changed.desired_state, given)
+        set_paths = fill(changed.desired_state, option_values)
         if edits:
             if not replace:
                 _, current = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
@@ -120,7 +120,7 @@ def set_desired_state(
             )
         paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in set_paths]
         request.update_mask.paths[:] = paths
-        return send(session, request, given)
+        return send(session, request, option_values)
 
     reply = write() if etag else repeat_if_changed(write)
     present_write(session, reply, f"desired state of {reply.node.id} set")
@@ -130,7 +130,7 @@ def set_desired_state(
 @options.node_argument
 @options.required_reason_option
 @options.change_options
-def delete_agent_key(session: Session, **given: Any) -> None:
+def delete_agent_key(session: Session, **option_values: Any) -> None:
     """Reset a node's pinned agent key. The next key that an agent presents for this node is pinned instead.
 
     Use this if an agent has lost its state directory. Make sure that the legitimate agent is the next one to connect.
@@ -138,5 +138,5 @@ def delete_agent_key(session: Session, **given: Any) -> None:
     \b
     souverixctl delete agent-key a1-gw-1 --reason "disk replaced"
     """
-    reply = send(session, node_pb2.ResetAgentKeyRequest(), given)
+    reply = send(session, node_pb2.ResetAgentKeyRequest(), option_values)
     present_write(session, reply, f"agent key of node {reply.node.id} removed")

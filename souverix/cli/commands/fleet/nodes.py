@@ -82,7 +82,7 @@ def format_last_seen(node: node_pb2.Node) -> str:
         return age(connectivity, "last_seen_time")
     if connectivity.HasField("last_known"):
         return "?"
-    return "linked" if is_linked(connectivity.link) else age(connectivity.link, "last_seen_time")
+    return "connected" if is_linked(connectivity.link) else age(connectivity.link, "last_seen_time")
 
 
 def format_health(node: node_pb2.Node) -> Cell:
@@ -175,7 +175,7 @@ add_edit(NODES)
 )
 @projections.window_options()
 @listing.options(node_pb2.ListNodesRequest)
-def get_nodes(session: Session, name: str, **given: Any) -> None:
+def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     """List or count nodes, or show one.
 
     \b
@@ -186,21 +186,23 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     souverixctl get nodes --domain edge-zone-a1 --as-of 2h
     souverixctl get node a1-gw-1 -o yaml
     """
-    if name and not NODES.watches_one(given, "as_of_time"):
-        get_request = node_pb2.GetNodeRequest(name=name, as_of_time=given["as_of_time"])
+    if name and not NODES.watches_one(option_values, "as_of_time"):
+        get_request = node_pb2.GetNodeRequest(name=name, as_of_time=option_values["as_of_time"])
         reply = _fetch_without_stale_policies(
             session, get_request, lambda: session.connection.call(get_request)
         )
         present_rows(session, reply, NODES.columns, [reply.node])
         return
-    if given["group_by"]:
-        _show_node_counts(session, given)
+    if option_values["group_by"]:
+        _show_node_counts(session, option_values)
         return
     request = node_pb2.ListNodesRequest()
     if name:
         request.domain = NODES.fetch(session, name, read_mask=PLACEMENT_MASK)[1].domain
-    show = partial(listing.send_list, session, request, given, NODES.columns, "no nodes", name)
-    if not given["watch"]:
+    show = partial(
+        listing.send_list, session, request, option_values, NODES.columns, "no nodes", name
+    )
+    if not option_values["watch"]:
         is_basic = session.output.format in (Format.TABLE, Format.NAME)
         request.view = node_pb2.NODE_VIEW_BASIC if is_basic else node_pb2.NODE_VIEW_FULL
     note_freshness(session, _fetch_without_stale_policies(session, request, show))
@@ -241,12 +243,12 @@ def _fetch_without_stale_policies(
     """
     try:
         return fetch()
-    except Refused as refused:
-        if refused.reason != POLICIES_NOT_CURRENT:
+    except Refused as error:
+        if error.reason != POLICIES_NOT_CURRENT:
             raise
         request.read_mask.CopyFrom(POLICY_INDEPENDENT_FIELDS)
         reply = fetch()
-        session.output.note(f"DESIRED and DRIFT are omitted: {refused.message}")
+        session.output.note(f"DESIRED and DRIFT are omitted: {error.message}")
         return reply
 
 
@@ -265,28 +267,28 @@ def _fetch_without_stale_policies(
 )
 @selection_options
 @options.change_options
-def _label_nodes(session: Session, arguments: Sequence[str], **given: Any) -> None:
+def _label_nodes(session: Session, arguments: Sequence[str], **option_values: Any) -> None:
     first, *rest = arguments
     name = "" if "=" in first or first.endswith("-") else options.full_name("nodes/*", first)
     changes = parse_label_changes(rest if name else arguments)
 
-    def write(node: str, given: Mapping[str, Any]) -> Any:
-        return write_labels(session, NODES, node, changes, given)
+    def write(node: str, option_values: Mapping[str, Any]) -> Any:
+        return write_labels(session, NODES, node, changes, option_values)
 
-    if is_bulk_selection(name, given):
-        change_selected_nodes(session, given, write)
+    if is_bulk_selection(name, option_values):
+        change_selected_nodes(session, option_values, write)
     else:
-        NODES.present_write(session, write(name, given), name, "labeled", given)
+        NODES.present_write(session, write(name, option_values), name, "labeled", option_values)
 
 
 def _check_filters(client: Client, name: str, filters: Sequence[str]) -> str:
     """Implements `waiting.Check` for nodes, with conditions evaluated as server-side filters. Raises `Refused`."""
     try:
         node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT_MASK)).node
-    except Refused as refused:
+    except Refused as error:
         # The error includes a domain only if the node was deleted. Otherwise the node may exist in a domain that this
         # controller cannot see.
-        if refused.code is StatusCode.NOT_FOUND and "domain" not in refused.metadata:
+        if error.code is StatusCode.NOT_FOUND and "domain" not in error.metadata:
             return "the node was not found on this controller"
         raise
     if not filters:

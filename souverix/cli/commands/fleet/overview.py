@@ -73,7 +73,7 @@ COLUMNS: Columns = {
 @listing.options(watch=True, of_nodes=True)
 @options.limit_option
 def get_overview(
-    session: Session, target: str, domain: str | None, watch: bool, limit: int, **selected: Any
+    session: Session, target: str, domain: str | None, watch: bool, limit: int, **selection: Any
 ) -> None:
     """Show node counts by connectivity, phase, health, version and drift for a domain and its subdomains.
 
@@ -92,10 +92,10 @@ def get_overview(
     """
     domain = projections.resolve_target(target, domain)
     if watch:
-        options.refuse_past(selected)
-        _watch_overview(session, domain, selected["node_filter"])
+        options.refuse_past(selection)
+        _watch_overview(session, domain, selection["node_filter"])
         return
-    reply = fetch_domains(session, domain, limit, **selected)
+    reply = fetch_domains(session, domain, limit, **selection)
     present_rows(session, reply, COLUMNS, [*map(with_cluster_members, reply.domains)], "no domains")
     note_freshness(session, reply)
 

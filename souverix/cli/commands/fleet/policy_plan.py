@@ -60,7 +60,7 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
     if preview.HasField("plan"):
         yield from _format_rollout_plan(preview.plan, f"updates{qualifier}")
     elif changed_count := preview.changed_node_count + unexamined_count:
-        yield f"plan: changes the desired state of{qualifier} {counted(changed_count, 'node')} immediately"
+        yield f"plan: changes the desired state of{qualifier} {counted(changed_count, 'node')} at once"
     else:
         yield "plan: changes no nodes"
     if unexamined_count:

@@ -56,7 +56,7 @@ POLL_INTERVAL_S = 1.0
 @options.scope_options
 @option("--running", "Show only reconnects that are still in progress.", "running_only")
 @listing.options(node_pb2.ListReconnectsRequest, watch=True)
-def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> None:
+def get_reconnects(session: Session, watch: bool, limit: int, **option_values: Any) -> None:
     """Show current and recent backlog replays by reconnecting nodes.
 
     Progress is only available from the controller that the nodes connect to. DONE is the number of reports received.
@@ -68,11 +68,11 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
     souverixctl get reconnects --domain edge-zone-a1 --running
     """
     request = node_pb2.ListReconnectsRequest()
-    fill(request, given)
+    fill(request, option_values)
 
     def fetch(limit: int) -> node_pb2.ListReconnectsResponse:
         # The API always includes subdomains, so --no-subtree is applied on the client.
-        excludes_subtree = request.domain and not given["include_subtree"]
+        excludes_subtree = request.domain and not option_values["include_subtree"]
         keep = (lambda replay: replay.domain == request.domain) if excludes_subtree else None
         return listing.fetch_list(session, request, limit, keep)
 

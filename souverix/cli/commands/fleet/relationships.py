@@ -96,7 +96,7 @@ add_wait(RELATIONSHIPS, "delete")
 @_description_option
 @options.own_tags_option
 @options.write_options
-def create_relationship(session: Session, start: str, end: str, **given: Any) -> None:
+def create_relationship(session: Session, start: str, end: str, **option_values: Any) -> None:
     """Declare that one node or domain depends on another. FROM and TO are nodes, or domains/DOMAIN.
 
     \b
@@ -104,9 +104,9 @@ def create_relationship(session: Session, start: str, end: str, **given: Any) ->
     souverixctl create relationship a1-gw-1 domains/ibcf-cluster --type member
     """
     request = graph_pb2.CreateRelationshipRequest()
-    fill(request.spec, given)
+    fill(request.spec, option_values)
     for field, text in (("from", start), ("to", end)):
         collection = "domain" if text.startswith("domains/") else "node"
         setattr(request.spec, f"{field}_{collection}", text.removeprefix(f"{collection}s/"))
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     present_write(session, reply, f"relationship {scoped_id(reply.relationship)} created")

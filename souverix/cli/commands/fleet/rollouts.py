@@ -84,12 +84,12 @@ group = Verbs(
     "souverixctl rollout status global/sip --watch",
 )
 
-_job_option = option("--job", "Treat the name as a job rather than a policy.", "names_job")
+_job_option = option("--job", "Treat the name as a job rather than a policy.", "targets_job")
 
 
-def _rollout_name(name: str, names_job: bool) -> str:
+def _rollout_name(name: str, targets_job: bool) -> str:
     _, domain, _, id = name.split("/")
-    return f"domains/{domain}/jobs/{id}" if names_job else name
+    return f"domains/{domain}/jobs/{id}" if targets_job else name
 
 
 @group.command("status")
@@ -102,20 +102,20 @@ def _rollout_name(name: str, names_job: bool) -> str:
     type=click.IntRange(1, 1000),
     default=20,
 )
-def status(session: Session, name: str, names_job: bool, watch: bool, limit: int) -> None:
+def status(session: Session, name: str, targets_job: bool, watch: bool, limit: int) -> None:
     """Show a rollout's progress, whether it is safe to continue, and why nodes are not updated yet.
 
     \b
     souverixctl rollout status global/sip --watch
     """
-    name, output = _rollout_name(name, names_job), session.output
+    name, output = _rollout_name(name, targets_job), session.output
     try:
         _, rollout = ROLLOUTS.fetch(session, name)
-    except Refused as refused:
-        if refused.code is StatusCode.NOT_FOUND and not names_job:
+    except Refused as error:
+        if error.code is StatusCode.NOT_FOUND and not targets_job:
             with suppress(Refused):
-                ROLLOUTS.fetch(session, _rollout_name(name, names_job=True))
-                refused.next_step = f"{options.short_name(name)} is a job: add --job"
+                ROLLOUTS.fetch(session, _rollout_name(name, targets_job=True))
+                error.next_step = f"{options.short_name(name)} is a job: add --job"
         raise
     if output.is_table:
         show_rollout(session, rollout)
@@ -177,11 +177,13 @@ def _add_action(
     @option("--revision REVISION", "Fail unless the command applies to this revision.")
     @reason
     @options.change_options
-    def run(session: Session, name: str, names_job: bool, **given: Any) -> None:
-        name = _rollout_name(name, names_job)
-        reply = send(session, rollout_pb2.ControlRolloutRequest(name=name, action=action), given)
+    def run(session: Session, name: str, targets_job: bool, **option_values: Any) -> None:
+        name = _rollout_name(name, targets_job)
+        reply = send(
+            session, rollout_pb2.ControlRolloutRequest(name=name, action=action), option_values
+        )
         short_name = options.short_name(name)
-        if names_job:
+        if targets_job:
             present_write(session, reply, f"job {short_name} {outcome}")
         elif verb == "abort" and reply.revision == reply.rollout.stable_revision:
             present_write(
@@ -250,7 +252,7 @@ _add_action(
 @options.reason_option
 @yes_option
 @options.change_options
-def undo(session: Session, name: str, **given: Any) -> None:
+def undo(session: Session, name: str, **option_values: Any) -> None:
     """Restore the content of an earlier revision. Like any edit, this creates a revision and rolls it out.
 
     \b
@@ -258,7 +260,7 @@ def undo(session: Session, name: str, **given: Any) -> None:
     souverixctl rollout undo global/sip --to-revision 7-3fa9c1d2 --skip-waves
     """
     request = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
-    fill(request, given)
+    fill(request, option_values)
     revisions = session.connection.fetch_all(
         policy_pb2.ListPolicyRevisionsRequest(name=name)
     ).revisions
@@ -270,7 +272,7 @@ def undo(session: Session, name: str, **given: Any) -> None:
     after = (
         None if restored.deleted else _build_undo_policy(before, restored.spec, request.skip_waves)
     )
-    POLICIES.confirm_write(session, request, name, lambda: (before, after), given)
+    POLICIES.confirm_write(session, request, name, lambda: (before, after), option_values)
     reply = session.connection.call(request)
     present_write(
         session,

@@ -17,10 +17,6 @@ import click
 from cryptography import x509
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.supply.measurements import (
-    compute_expected_measurements,
-    measure_efi_binary,
-)
 from souverix.cli.commands.supply.payloads import (
     compute_file_digest,
     read_release_files,
@@ -45,13 +41,15 @@ from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
+from souverix.node.host.measurements import UNREADABLE, file_part, program_register
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.settings.options import option
+from souverix.tpm.efi_programs import authenticode_digest
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import to_der
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES
-from souverix.v1 import artifact_pb2, observation_pb2, supply_chain_pb2
+from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, supply_chain_pb2
 
 #: The size limit for files that are read into memory. Payloads are streamed and can be larger.
 MAX_FILE_BYTES = 16 * 1024 * 1024
@@ -263,7 +261,7 @@ def create_artifact(
     expected_registers: Sequence[str],
     kernels: Sequence[str],
     boot_loaders: Sequence[str],
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Register an artifact with its signatures and attestations, and show the verification result.
 
@@ -280,15 +278,12 @@ def create_artifact(
     \b
     souverixctl create artifact region-a/gw-2 --kind package --component gw --component-version 2 --payload gw.deb
     """
-    if [given["digest"], payload, platform_files or None].count(None) != 2:
-        raise BadInput(
-            "exactly one of --digest, --payload and --platform is required",
-            "DROPHINT",
-        )
+    if [option_values["digest"], payload, platform_files or None].count(None) != 2:
+        raise BadInput("exactly one of --digest, --payload and --platform is required")
     _, domain, _, id = name.split("/")
     request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id)
     spec = request.spec
-    fill(spec, given)
+    fill(spec, option_values)
     for document in documents:
         spec.envelopes.append(prepare_envelope(session, document, domain, spec.envelopes))
     if signature:
@@ -311,7 +306,7 @@ def create_artifact(
     )
     spec.has_templates = {_has_templates(file) for file, _ in contents} == {True}
     for file, content in contents:
-        if no_upload or given["validate_only"]:
+        if no_upload or option_values["validate_only"]:
             content.digest = compute_file_digest(file)
         else:
             content.digest = upload_file(session, file, domain).digest
@@ -325,7 +320,9 @@ def create_artifact(
             for entry in spec.platforms
         )
         spec.digest = sha256_digest(platform_index.encode())
-    present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
+    present_verdict(
+        session, send(session, request, option_values), f"artifact {domain}/{id} created"
+    )
 
 
 def _has_templates(path: str) -> bool:
@@ -351,7 +348,7 @@ def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]
 @click.argument("document", metavar="FILE", type=read_file)
 @option("--certificates FILE", "PEM certificates, in any order.", type=read_certificates)
 @options.change_options
-def attach_envelope(session: Session, document: bytes, **given: Any) -> None:
+def attach_envelope(session: Session, document: bytes, **option_values: Any) -> None:
     """Attach signed provenance, an SBOM attestation or a verification summary to an artifact.
 
     FILE is a DSSE envelope or a Sigstore bundle that contains one. To add or renew an existing envelope's certificates,
@@ -361,10 +358,10 @@ def attach_envelope(session: Session, document: bytes, **given: Any) -> None:
     souverixctl create envelope edge-zone-b1/rempart-1-4-7 summary.json
     """
     request = artifact_pb2.AttachEnvelopeRequest(
-        envelope=prepare_envelope(session, document, given["name"].split("/")[1])
+        envelope=prepare_envelope(session, document, option_values["name"].split("/")[1])
     )
-    fill(request.envelope, given)
-    reply = send(session, request, given)
+    fill(request.envelope, option_values)
+    reply = send(session, request, option_values)
     present_verdict(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
 
 
@@ -412,13 +409,13 @@ def _upload_if_referenced(session: Session, artifact: artifact_pb2.Artifact, fil
 @ARTIFACTS.argument
 @option("--for-domain DOMAIN", "Verify against this subdomain's supply policy.")
 @listing.options()
-def verify_artifact(session: Session, **given: Any) -> None:
+def verify_artifact(session: Session, **option_values: Any) -> None:
     """Verify an artifact and show the result for each piece of evidence. The result is not stored.
 
     \b
     souverixctl get verdict region-a/rempart-1-4-7 --for-domain edge-zone-a1
     """
-    reply = send(session, artifact_pb2.VerifyArtifactRequest(), given)
+    reply = send(session, artifact_pb2.VerifyArtifactRequest(), option_values)
     present(session, reply, lambda: _show_verdict(session, reply.verdict))
 
 
@@ -486,9 +483,9 @@ def _iter_upload_requests(
         yield request(data=document[offset : offset + CHUNK_BYTES], domain=domain)
 
 
-def present_verdict(session: Session, reply: Any, done: str) -> None:
+def present_verdict(session: Session, reply: Any, outcome: str) -> None:
     """Prints the result of an artifact write, followed by its verification result."""
-    present_write(session, reply, done)
+    present_write(session, reply, outcome)
     if session.output.is_table:
         _show_verdict(session, reply.artifact.verdict)
 
@@ -543,3 +540,55 @@ signers:
   slsa_build_level: 2
 requirements: [REQUIREMENT_PROVENANCE]""",
 )
+
+
+def compute_expected_measurements(
+    files: Sequence[str], agent: Path | None, registers: Sequence[str]
+) -> attestation_pb2.ExpectedMeasurements:
+    """Computes measurements from the --expect-file, --expect-agent and --expect-register values. Raises BadInput."""
+    expected = attestation_pb2.ExpectedMeasurements()
+    for text in files:
+        path, equals, file = text.partition("=")
+        if not (path.startswith("/") and equals):
+            raise BadInput(
+                f"invalid --expect-file {text!r}: expected PATH=FILE with an absolute PATH",
+                "use a value such as /opt/gateway/gateway=build/gateway",
+            )
+        digest = file_part(Path(file), path).digest
+        if digest == UNREADABLE:
+            raise BadInput(f"{file} cannot be read, or is too large to be measured by agents")
+        expected.files.add(name=path, digest=f"sha256:{digest.hex()}")
+    if agent is not None:
+        program = program_register(agent)
+        if not (agent / "souverix" / "node").is_dir():
+            raise BadInput(
+                f"{agent} does not contain the agent's Python packages",
+                "specify the directory that contains `souverix`, such as site-packages",
+            )
+        expected.registers.add(register=program.name, value=f"sha256:{program.value.hex()}")
+    for text in registers:
+        register, equals, value = text.partition("=")
+        if not equals:
+            raise BadInput(
+                f"invalid --expect-register {text!r}: expected REGISTER=DIGEST",
+                "use a value such as kernel=sha256:…",
+            )
+        expected.registers.add(register=register, value=value)
+    return expected
+
+
+def measure_efi_binary(text: str) -> attestation_pb2.MeasuredPart:
+    """Returns the firmware measurement of a kernel or boot loader, given its path or digest. Raises BadInput."""
+    if text.startswith("sha256:"):
+        return attestation_pb2.MeasuredPart(digest=text)
+    hint = (
+        "specify the file that the node boots, such as vmlinuz or grubx64.efi; decompress it first if it "
+        "is gzipped"
+    )
+    try:
+        digest = authenticode_digest(Path(text).read_bytes())
+    except OSError as error:
+        raise BadInput(f"failed to read {text}: {error.strerror}", hint) from error
+    if digest is None:
+        raise BadInput(f"{text} is not a valid EFI binary", hint)
+    return attestation_pb2.MeasuredPart(name=Path(text).name, digest=f"sha256:{digest.hex()}")

@@ -38,7 +38,7 @@ FEED_COLUMNS: Columns = {
 
 @verbs.get.command("feeds")
 @listing.options(advisory_feed_pb2.ListFeedsRequest)
-def list_feeds(session: Session, **given: Any) -> None:
+def list_feeds(session: Session, **option_values: Any) -> None:
     """List the controller's advisory feeds and their age.
 
     AGE is the age of the newest record in the last complete archive, not the time since the import. A controller
@@ -49,7 +49,7 @@ def list_feeds(session: Session, **given: Any) -> None:
     """
     empty_note = "no feeds; import one on this controller or upstream with `souverixctl create advisories FILE`"
     reply = listing.send_list(
-        session, advisory_feed_pb2.ListFeedsRequest(), given, FEED_COLUMNS, empty_note
+        session, advisory_feed_pb2.ListFeedsRequest(), option_values, FEED_COLUMNS, empty_note
     )
     for source, problem in sorted(reply.problems.items()):
         session.output.warn(f"{source}: {problem}")

@@ -73,7 +73,7 @@ def create_image(
     auth_file: Path | None,
     ca_file: Path | None,
     plain_http: bool,
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Import a container image with its signatures, attestations and SBOMs, and show the verification result.
 
@@ -100,7 +100,7 @@ def create_image(
                     reference, plain_http=plain_http, ca_file=ca_file, auth_file=auth_file
                 )
                 connections.callback(source.client.close)
-            _ImageImporter(session, source, list(dict.fromkeys(architectures)), given).run()
+            _ImageImporter(session, source, list(dict.fromkeys(architectures)), option_values).run()
     except oci.InvalidImage as error:
         raise BadInput(f"cannot import {reference}: {error}") from error
 
@@ -115,29 +115,37 @@ class _ImageImporter:
     """Imports one image. The artifact is written last, so that it never references missing content."""
 
     def __init__(
-        self, session: Session, source: Source, architectures: Sequence[str], given: dict[str, Any]
+        self,
+        session: Session,
+        source: Source,
+        architectures: Sequence[str],
+        option_values: dict[str, Any],
     ) -> None:
-        self._session, self._given, self._domain = session, given, given["domain"]
+        self._session, self._option_values, self._domain = (
+            session,
+            option_values,
+            option_values["domain"],
+        )
         self._reader = Reader(source)
         self._images = self._reader.images(architectures)
-        if not given["version"] and source.tag in ("", "latest"):
+        if not option_values["version"] and source.tag in ("", "latest"):
             raise BadInput(
                 "cannot derive a version from an image reference that is untagged or tagged latest",
                 "add --component-version; a version is permanently bound to one image",
             )
         self._spec = artifact_pb2.ArtifactSpec(
             kind=supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE,
-            component=given["component"] or source.name,
-            version=given["version"] or source.tag,
+            component=option_values["component"] or source.name,
+            version=option_values["version"] or source.tag,
             digest=self._reader.digest,
             payload_uri=source.uri(self._reader.digest),
             platforms=map(_build_platform_content, self._images),
         )
-        self._id = given["artifact_id"] or default_artifact_id(
+        self._id = option_values["artifact_id"] or default_artifact_id(
             self._spec.component, self._spec.version
         )
         self._name = f"{self._domain}/{self._id}"
-        self._existing = self._earlier_import()
+        self._existing = self._fetch_existing_artifact()
 
     def run(self) -> None:
         """Uploads missing content, creates or updates the artifact, and prints its verification result."""
@@ -171,17 +179,17 @@ class _ImageImporter:
                 artifact={"name": existing.name, "etag": existing.etag, "spec": spec},
                 update_mask={"paths": ["spec.envelopes", "spec.sbom", "spec.platforms"]},
             )
-        return send(self._session, request, self._given | options)
+        return send(self._session, request, self._option_values | options)
 
-    def _earlier_import(self) -> artifact_pb2.Artifact | None:
+    def _fetch_existing_artifact(self) -> artifact_pb2.Artifact | None:
         """Returns the artifact from a previous import, if any. Raises BadInput if it is for a different release."""
         request = artifact_pb2.GetArtifactRequest(
             name=f"domains/{self._domain}/artifacts/{self._id}"
         )
         try:
             artifact = self._session.connection.call(request).artifact
-        except Refused as refused:
-            if refused.code is not StatusCode.NOT_FOUND:
+        except Refused as error:
+            if error.code is not StatusCode.NOT_FOUND:
                 raise
             return None
         old, new = artifact.spec, self._spec
@@ -235,21 +243,21 @@ class _ImageImporter:
                     f"skipped an additional SBOM for {target.digest[:19]}: only one SBOM can be attached"
                 )
                 continue
-            if not (target.sbom.digest or self._is_believed(sbom, target.digest)):
+            if not (target.sbom.digest or self._should_accept_sbom(sbom, target.digest)):
                 continue
             try:
                 target.sbom.CopyFrom(upload_sbom(self._session, sbom.document, self._domain))
-            except Refused as refused:
-                if refused.metadata.get("field") != "data":
+            except Refused as error:
+                if error.metadata.get("field") != "data":
                     raise
                 self._session.output.warn(
-                    f"skipped an SBOM for {target.digest[:19]}: {refused.message}"
+                    f"skipped an SBOM for {target.digest[:19]}: {error.message}"
                 )
                 continue
             if sbom.attestation:
                 self._add_envelope(sbom.attestation)
 
-    def _is_believed(self, sbom: Sbom, digest: str) -> bool:
+    def _should_accept_sbom(self, sbom: Sbom, digest: str) -> bool:
         """Returns whether an SBOM is trustworthy enough to import.
 
         Anyone with push access to the registry can attach an SBOM, and a forged SBOM could hide vulnerabilities.
@@ -286,7 +294,7 @@ class _ImageImporter:
 
     def _upload_payloads(self) -> None:
         """Uploads the missing blobs. A dry run skips the layers, but uploads the blobs needed for verification."""
-        session, is_dry_run = self._session, self._given["validate_only"]
+        session, is_dry_run = self._session, self._option_values["validate_only"]
         blobs = {
             blob.digest: blob
             for image in self._images

@@ -115,8 +115,8 @@ def try_reuse_payload(session: Session, digest: str, size_bytes: int, domain: st
     )
     try:
         session.connection.call(lambda: iter([request]))
-    except Refused as refused:
-        if refused.reason not in _RESUMABLE_REASONS:
+    except Refused as error:
+        if error.reason not in _RESUMABLE_REASONS:
             raise
         return False
     return True
@@ -128,8 +128,8 @@ def _fetch_stored_bytes(session: Session, digest: str) -> int:
         return session.connection.call(
             payload_pb2.GetPayloadRequest(digest=digest)
         ).payload.stored_bytes
-    except Refused as refused:
-        if refused.code is not StatusCode.PERMISSION_DENIED:
+    except Refused as error:
+        if error.code is not StatusCode.PERMISSION_DENIED:
             raise
         # Let the upload itself fail, because its error reports the role that uploading requires.
         return 0
@@ -158,9 +158,9 @@ def _upload_with_retries(
 
         try:
             reply = session.connection.call(iter_requests)
-        except Refused as refused:
+        except Refused as error:
             stalls += 1
-            is_retryable = refused.is_retryable_elsewhere or refused.reason in _RESUMABLE_REASONS
+            is_retryable = error.is_retryable_elsewhere or error.reason in _RESUMABLE_REASONS
             is_in_retry_window = (
                 stored_bytes > 0 and time.monotonic() < last_progress_s + RETRY_WINDOW_S
             )

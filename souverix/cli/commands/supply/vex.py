@@ -63,7 +63,7 @@ VEX_DOCUMENTS = Resource(
         Minor("AGE"): "update_time",
         "PROBLEM": _format_problems,
     },
-    warning=lambda document, given: _format_problems(document),
+    warning=lambda document, option_values: _format_problems(document),
 )
 VEX_DOCUMENTS.add_get("PROBLEM explains why a document or some of its statements are ignored.")
 VEX_DOCUMENTS.add_describe()
@@ -87,7 +87,7 @@ def create_vex_document(
     content: bytes,
     signature: bytes | None,
     certificates: Sequence[bytes] | None,
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Add a signed VEX document, which states whether vulnerabilities affect a product.
 
@@ -105,7 +105,9 @@ def create_vex_document(
         certificates=certificates,
     )
     request = vex_pb2.CreateVexDocumentRequest(domain=domain, document_id=id, spec=spec)
-    VEX_DOCUMENTS.present_write(session, send(session, request, given), name, "created", given)
+    VEX_DOCUMENTS.present_write(
+        session, send(session, request, option_values), name, "created", option_values
+    )
 
 
 EXEMPTIONS = Resource(
@@ -118,7 +120,7 @@ EXEMPTIONS = Resource(
         "EXEMPTION": scoped_id,
         "VULNERABILITY": "spec.vulnerability",
         "SCOPE": _format_scope,
-        "STATE": lambda exemption: "ended" if exemption.expired else "active",
+        "STATE": lambda exemption: "expired" if exemption.expired else "active",
         "EXPIRES": "spec.expire_time",
         Minor("BY"): "update_principal",
         "REASON": "spec.reason",
@@ -138,12 +140,12 @@ EXEMPTIONS = Resource(
             "--purl PURL", "Limit the exemption to this package, such as pkg:deb/debian/libssl3."
         ),
     ),
-    warning=lambda exemption, given: _format_unknown_id_warning(exemption),
+    warning=lambda exemption, option_values: _format_unknown_id_warning(exemption),
 )
 EXEMPTIONS.add_get(
     "An exemption suppresses a vulnerability in a domain and its subdomains until it expires."
 )
 EXEMPTIONS.add_describe()
-EXEMPTIONS.add_create("--vulnerability CVE-2021-44228 --reason 'lookups are off' --duration 30d")
-EXEMPTIONS.add_set("--duration 14d --reason 'the fix is in test'")
+EXEMPTIONS.add_create("--vulnerability CVE-2021-44228 --reason 'lookups disabled' --duration 30d")
+EXEMPTIONS.add_set("--duration 14d --reason 'fix is being tested'")
 EXEMPTIONS.add_delete("The vulnerability is reported again.")

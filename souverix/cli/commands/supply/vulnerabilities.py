@@ -80,7 +80,7 @@ FINDING_COLUMNS: Columns = {
 @projections.node_options()
 @listing.options(vulnerability_pb2.ListVulnerabilitiesRequest, limit=100, of_nodes=True)
 def get_vulnerabilities(
-    session: Session, node: str | None, artifact: str | None, **given: Any
+    session: Session, node: str | None, artifact: str | None, **option_values: Any
 ) -> None:
     """List the vulnerabilities in nodes or a release, most severe first.
 
@@ -93,11 +93,10 @@ def get_vulnerabilities(
     souverixctl get vulnerabilities --node a1-gw-1 --suppressed
     souverixctl get vulnerabilities --artifact global/gateway-2-0
     """
-    selects_nodes = any(map(given.get, ("domain", "node_filter")))
+    selects_nodes = any(map(option_values.get, ("domain", "node_filter")))
     if (node is not None) + (artifact is not None) + selects_nodes > 1:
         raise BadInput(
-            "--node and --artifact cannot be combined with each other, or with a domain or node filter",
-            "DROPHINT",
+            "--node and --artifact cannot be combined with each other, or with a domain or node filter"
         )
     request: Any = vulnerability_pb2.ListVulnerabilitiesRequest()
     if node is not None:
@@ -106,7 +105,7 @@ def get_vulnerabilities(
         name = options.full_name("domains/*/artifacts/*", artifact)
         request = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name=name)
     reply = listing.send_list(
-        session, request, given, VULNERABILITY_COLUMNS, "no known vulnerabilities"
+        session, request, option_values, VULNERABILITY_COLUMNS, "no known vulnerabilities"
     )
     if session.output.is_table:
         counts = [f"{count} {COUNTS[field.name]}" for field, count in reply.counts.ListFields()]
@@ -117,7 +116,7 @@ def get_vulnerabilities(
         for gap in reply.coverage.gaps:
             nodes = f" for {gap.nodes} of {counted(reply.coverage.nodes, 'node')}"
             session.output.line(f"unknown{nodes if gap.nodes else ''}: {gap.reason}")
-        if reply.counts.suppressed and not given["include_suppressed"]:
+        if reply.counts.suppressed and not option_values["include_suppressed"]:
             session.output.note(
                 "use --suppressed to list the suppressed vulnerabilities and the reasons"
             )

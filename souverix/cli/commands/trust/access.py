@@ -102,7 +102,7 @@ group = Verbs(
 )
 @option("--reason TEXT", "Reason for granting the role.")
 @options.write_options
-def create_binding(session: Session, name: str, **given: Any) -> None:
+def create_binding(session: Session, name: str, **option_values: Any) -> None:
     """Grant users and groups a role in a domain and its subdomains.
 
     The roles viewer, operator, domain-admin and fleet-admin each include the permissions of the previous role. If ID is
@@ -113,14 +113,16 @@ def create_binding(session: Session, name: str, **given: Any) -> None:
     souverixctl create role-binding region-a/auditors --role viewer --member 'oidc:auth0|5f3c@corp'
     """
     if "/" not in name:
-        content = "\0".join((given["role"], *sorted(given["members"]))).encode()
-        name += f"/{given['role']}-{hashlib.sha256(content).hexdigest()[:GENERATED_ID_DIGITS]}"
+        content = "\0".join((option_values["role"], *sorted(option_values["members"]))).encode()
+        name += (
+            f"/{option_values['role']}-{hashlib.sha256(content).hexdigest()[:GENERATED_ID_DIGITS]}"
+        )
     binding = access_pb2.RoleBinding(
         name=options.full_name(BINDINGS.names, name, BINDINGS.listed_by)
     )
-    fill(binding.spec, given)
-    reply = send(session, BINDINGS.creation(binding), given)
-    BINDINGS.present_write(session, reply, binding.name, "created", given)
+    fill(binding.spec, option_values)
+    reply = send(session, BINDINGS.creation(binding), option_values)
+    BINDINGS.present_write(session, reply, binding.name, "created", option_values)
 
 
 BINDINGS.add_get()
@@ -191,12 +193,12 @@ def renew_certificate(session: Session) -> None:
 @click.argument("method")
 @option("--domain DOMAIN", "Domain in which to check access. Default: the controller's own domain.")
 @option("--of KIND:NAME", "Check for another principal, such as user:bob.", "principal")
-def check_access(session: Session, **given: Any) -> None:
+def check_access(session: Session, **option_values: Any) -> None:
     """Check whether you may call an API method in a domain, without calling it.
 
     \b
     souverixctl auth can-i souverix.v1.NodeService/UpdateNode --domain edge-zone-a1
     """
-    reply = send(session, access_pb2.CheckAccessRequest(), given)
+    reply = send(session, access_pb2.CheckAccessRequest(), option_values)
     verdict = "allowed" if reply.allowed else f"denied: {reply.reason}"
     present(session, reply, lambda: session.output.line(verdict))

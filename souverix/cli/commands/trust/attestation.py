@@ -72,15 +72,15 @@ def describe_attestation(session: Session, name: str) -> None:
 @option("--wait", "Wait for the result. Exits with code 1 unless the node is VERIFIED.")
 @options.wait_timeout_option("60s")  # A challenge is valid for 30 seconds.
 @options.write_options
-def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
+def attest(session: Session, name: str, wait: bool, **option_values: Any) -> None:
     """Ask a node to attest now. An offline node receives the challenge when it reconnects.
 
     \b
     souverixctl create attestation a1-gw-1 --wait --reason "after the update"
     """
-    reply = send(session, attestation_pb2.AttestNodeRequest(name=name), given)
-    if wait and not given["validate_only"]:
-        timeout_s = seconds_of(given["wait_timeout"])
+    reply = send(session, attestation_pb2.AttestNodeRequest(name=name), option_values)
+    if wait and not option_values["validate_only"]:
+        timeout_s = seconds_of(option_values["wait_timeout"])
         _wait_for_attestation(session, name, reply.trigger_time.ToNanoseconds(), timeout_s)
     else:
         present_write(
@@ -97,7 +97,7 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
 )
 @option("--reason TEXT", "Reason for accepting the measurements.", required=True)
 @options.write_options
-def set_baseline(session: Session, name: str, digest: str | None, **given: Any) -> None:
+def set_baseline(session: Session, name: str, digest: str | None, **option_values: Any) -> None:
     """Accept a node's measurements and attestation key as its new baseline.
 
     The node is immediately asked to attest again, and the new attestation determines its state. To accept a value that
@@ -118,7 +118,7 @@ def set_baseline(session: Session, name: str, digest: str | None, **given: Any) 
     request = attestation_pb2.AcceptMeasurementsRequest(
         name=name, measurements_digest=measurements_digest
     )
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     present_write(session, reply, f"measurements {measurements_digest} of node {id} accepted")
 
 
@@ -180,7 +180,7 @@ def set_policy(
     empty_policy: bool,
     secure_boot: bool,
     released_kernel: bool,
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Replace a domain's attestation policy. Subdomains can add requirements, but cannot relax them.
 
@@ -193,15 +193,18 @@ def set_policy(
     souverixctl set attestation-policy region-a --allow kernel=sha256:… --interval 15m --max-age 1h
     souverixctl set attestation-policy region-a --secure-boot --released-kernel
     """
-    if bool(given["pinned_registers"] or allowed or secure_boot or released_kernel) == empty_policy:
+    if (
+        bool(option_values["pinned_registers"] or allowed or secure_boot or released_kernel)
+        == empty_policy
+    ):
         raise BadInput(
             "specify either at least one requirement or --empty-policy, but not both",
             "add requirements with --pin, --allow, --secure-boot or --released-kernel",
         )
     request = attestation_pb2.UpdateAttestationPolicyRequest()
-    request.policy.name, request.policy.etag = name, given["etag"] or ""
+    request.policy.name, request.policy.etag = name, option_values["etag"] or ""
     request.update_mask.paths.append("spec")
-    fill(request.policy.spec, given)
+    fill(request.policy.spec, option_values)
     rules: dict[str, list[str]] = {}
     for text in allowed:
         register, equals, digest = text.partition("=")
@@ -211,7 +214,7 @@ def set_policy(
                 "use a value such as kernel=sha256:…",
             )
         rules.setdefault(register, []).append(digest)
-    for register in (*given["pinned_registers"], *rules):
+    for register in (*option_values["pinned_registers"], *rules):
         if register not in REGISTERS:
             raise BadInput(
                 f"unknown register {register!r}",
@@ -222,7 +225,7 @@ def set_policy(
     for rule, is_set in (("tpm.secure-boot", secure_boot), ("tpm.kernel", released_kernel)):
         if is_set:
             request.policy.spec.rules.add(register=rule)
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     present_write(session, reply, f"attestation policy of {options.short_name(name)} set")
 
 

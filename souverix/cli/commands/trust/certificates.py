@@ -94,7 +94,7 @@ def format_renewal_warning(revocation: revocation_pb2.Revocation) -> str:
 @option("--reason TEXT", "Reason for the revocation.", required=True)
 @options.change_options
 def revoke(
-    session: Session, certificates: tuple[x509.Certificate, ...] | None, **given: Any
+    session: Session, certificates: tuple[x509.Certificate, ...] | None, **option_values: Any
 ) -> None:
     """Revoke one certificate, or all existing certificates for an identity. This cannot be undone.
 
@@ -109,25 +109,29 @@ def revoke(
     souverixctl pki revoke --certificate alice/ --reason "laptop lost"
     souverixctl pki revoke --fingerprint 5f2a… --domain region-a --reason "key was logged"
     """
-    selectors = [given[key] for key in ("identity__principal", "fingerprint", "serial_number")]
+    selectors = [
+        option_values[key] for key in ("identity__principal", "fingerprint", "serial_number")
+    ]
     if sum(map(bool, (certificates, *selectors))) != 1:
         raise BadInput(
             "exactly one certificate or identity is required",
             "use one of KIND:NAME, --certificate, --fingerprint or --serial",
         )
-    if given["identity__issued_before"] and not given["identity__principal"]:
-        raise BadInput("--issued-before requires KIND:NAME", "DROPHINT")
-    if given["certificate_expire_time"] and not (given["fingerprint"] or given["serial_number"]):
-        raise BadInput("--expires requires --fingerprint or --serial", "DROPHINT")
+    if option_values["identity__issued_before"] and not option_values["identity__principal"]:
+        raise BadInput("--issued-before requires KIND:NAME")
+    if option_values["certificate_expire_time"] and not (
+        option_values["fingerprint"] or option_values["serial_number"]
+    ):
+        raise BadInput("--expires requires --fingerprint or --serial")
     request = revocation_pb2.RevokeCertificateRequest()
     if certificates:
         identity = identity_of(certificates[0])
         request.certificate = to_der(certificates[0])
         request.domain = "" if identity.kind is Kind.AUTHORITY else identity.domain
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     revocation = reply.revocation
-    done = f"revoked in {revocation.domain}: {format_revoked(revocation.spec.certificates)}"
-    present_write(session, reply, done)
+    outcome = f"revoked in {revocation.domain}: {format_revoked(revocation.spec.certificates)}"
+    present_write(session, reply, outcome)
     warning = format_renewal_warning(revocation)
     if warning:
         session.output.warn(warning)

@@ -79,7 +79,7 @@ def import_keys(
     file: Path,
     node_column: str,
     key_column: str | None,
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Import TPM endorsement keys from a manufacturer's CSV file.
 
@@ -102,7 +102,7 @@ def import_keys(
     if key_list.ignored and session.output.is_table:
         session.output.note(f"ignored columns: {', '.join(key_list.ignored)}")
     batches = list(_split_into_batches(key_list.lines))
-    replies = _send_batches(session, batches, {**given, "validate_only": True})
+    replies = _send_batches(session, batches, {**option_values, "validate_only": True})
     for batch, reply in zip(batches, replies, strict=True):
         key_list.problems |= {batch[index].number: text for index, text in reply.problems.items()}
     if key_list.problems:
@@ -112,18 +112,21 @@ def import_keys(
             f"{file} has {counted(len(key_list.problems), 'invalid line')}; nothing was imported",
             "fix or remove the lines listed above and run the command again",
         )
-    if not given["validate_only"]:
+    if not option_values["validate_only"]:
         pairs = zip(batches, replies, strict=True)
         batches_to_write = [
-            batch for batch, reply in pairs if reply.changed_count or given["durable_at"]
+            batch for batch, reply in pairs if reply.changed_count or option_values["durable_at"]
         ]
         # The reply to a retried request has no count, so report the count from the validation pass.
         warn_of_writes(
             session,
-            [response.receipt for response in _send_batches(session, batches_to_write, given)],
+            [
+                response.receipt
+                for response in _send_batches(session, batches_to_write, option_values)
+            ],
         )
     changed_count = sum(reply.changed_count for reply in replies)
-    outcome = "would be imported (--dry-run)" if given["validate_only"] else "listed"
+    outcome = "would be imported (--dry-run)" if option_values["validate_only"] else "imported"
     text = f"{counted(changed_count, 'endorsement key')} {outcome}, {len(key_list.lines) - changed_count} unchanged"
     total = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed_count)
     present(session, total, lambda: session.output.line(text))
@@ -163,19 +166,21 @@ def _split_into_batches(lines: list[EndorsementKeyRow]) -> Iterator[list[Endorse
 
 
 def _send_batches(
-    session: Session, batches: list[list[EndorsementKeyRow]], given: Mapping[str, Any]
+    session: Session, batches: list[list[EndorsementKeyRow]], option_values: Mapping[str, Any]
 ) -> list[endorsement_pb2.ImportEndorsementKeysResponse]:
     """Sends one request per batch. On failure, prints the line where it stopped and raises `Refused`."""
-    replies, is_dry_run = [], given["validate_only"]
+    replies, is_dry_run = [], option_values["validate_only"]
     with session.output.progress() as progress:
         for batch in progress.track(batches, description="checking" if is_dry_run else "writing"):
             number, domain, _ = batch[0]
             request = endorsement_pb2.ImportEndorsementKeysRequest(
                 domain=domain, entries=[line.entry for line in batch]
             )
-            request_id = hashlib.sha256(f"{given['request_id']}/{number}".encode()).hexdigest()[:32]
+            request_id = hashlib.sha256(
+                f"{option_values['request_id']}/{number}".encode()
+            ).hexdigest()[:32]
             try:
-                replies.append(send(session, request, {**given, "request_id": request_id}))
+                replies.append(send(session, request, {**option_values, "request_id": request_id}))
             except Refused:
                 advice = (
                     "nothing was imported"

@@ -63,7 +63,7 @@ class EndorsementKeyFile:
                 if any(cells) and len(cells) != len(columns):
                     self.problems[number] = f"expected {len(columns)} columns, got {len(cells)}"
                 elif any(cells):
-                    self._add(number, dict(zip(columns, cells, strict=True)))
+                    self._add_row(number, dict(zip(columns, cells, strict=True)))
                 number = rows.line_num + 1
         except csv.Error as error:
             self.problems[number] = f"invalid CSV ({error}); check for a missing quotation mark"
@@ -92,9 +92,9 @@ class EndorsementKeyFile:
                 )
         return columns
 
-    def _add(self, number: int, cells: Mapping[str, str]) -> None:
+    def _add_row(self, number: int, cells: Mapping[str, str]) -> None:
         try:
-            entry = self._entry(cells)
+            entry = self._parse_entry(cells)
         except ValueError as error:
             self.problems[number] = str(error)
             return
@@ -107,7 +107,7 @@ class EndorsementKeyFile:
                 return
         self.lines.append(EndorsementKeyRow(number, cells.get("domain") or self._domain, entry))
 
-    def _entry(self, cells: Mapping[str, str]) -> EndorsementKeySpec:
+    def _parse_entry(self, cells: Mapping[str, str]) -> EndorsementKeySpec:
         keys = {
             _parse_fingerprint(cells[name], name) for name in self._key_columns if cells.get(name)
         }

@@ -44,7 +44,7 @@ TOKENS = Resource(
     columns={
         "TOKEN": scoped_id,
         "FOR": lambda token: _format_holder(token.spec),
-        "APPROVAL": lambda token: "needed" if token.spec.needs_approval else "",
+        "APPROVAL": lambda token: "required" if token.spec.needs_approval else "",
         "STATE": "state",
         "EXPIRES": "spec.expire_time",
         Minor("CREATED BY"): "create_principal",
@@ -158,7 +158,7 @@ def _format_holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @options.reason_option
 @options.write_options
-def create_token(session: Session, out: Path | None, relay: bool, **given: Any) -> None:
+def create_token(session: Session, out: Path | None, relay: bool, **option_values: Any) -> None:
     """Create a join token for a node, controller or user. The token is shown only once.
 
     The token includes the addresses of DOMAIN's controller and the root CA fingerprint. That controller must host the
@@ -180,15 +180,17 @@ def create_token(session: Session, out: Path | None, relay: bool, **given: Any) 
     if out is not None:
         require_files_absent(out.parent, out.name)
     names_by_kind = {
-        kind: given[option] for option, kind in _HOLDER_OPTIONS.items() if given[option]
+        kind: option_values[option]
+        for option, kind in _HOLDER_OPTIONS.items()
+        if option_values[option]
     }
     if len(names_by_kind) + bool(relay) > 1:
-        raise BadInput("--child, --replica, --user and --relay are mutually exclusive", "DROPHINT")
+        raise BadInput("--child, --replica, --user and --relay are mutually exclusive")
     kind, name = names_by_kind.popitem() if names_by_kind else ("RELAY" if relay else "NODE", None)
     request = enrollment_pb2.CreateJoinTokenRequest()
-    fill(request.spec, {**given, "kind": kind, "name": name})
-    fill(request.spec.node_spec, given)
-    reply = send(session, request, given)
+    fill(request.spec, {**option_values, "kind": kind, "name": name})
+    fill(request.spec.node_spec, option_values)
+    reply = send(session, request, option_values)
     if out is not None and reply.secret:
         token = reply.full_token or f"{reply.secret}\n{reply.root_fingerprint}"
         write_file(out, f"{token}\n".encode(), private=True, replace=False)

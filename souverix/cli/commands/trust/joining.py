@@ -140,16 +140,16 @@ def admit(session: Session, request: str, out: Path) -> None:
     if isinstance(message, join_pb2.JoinReplicaRequest):
         with create_file_atomically(out) as file:
             asyncio.run(ask_leader(token, message, file, RETRY_WINDOW_S))
-        done, result_fields = (
+        outcome, result_fields = (
             f"replica {name} of {token.domain} admitted",
             {"domain": token.domain, "replica": name},
         )
     else:
         response = asyncio.run(ask_parent(token, message, RETRY_WINDOW_S))
         write_file(out, response, private=False, replace=False)
-        done, result_fields = f"{name} joined as a child of {token.domain}", {"domain": name}
+        outcome, result_fields = f"{name} joined as a child of {token.domain}", {"domain": name}
     if session.output.is_table:
-        session.output.line(f"{done}; copy {out} to the joining host")
+        session.output.line(f"{outcome}; copy {out} to the joining host")
     else:
         session.output.document({**result_fields, "answer": str(out)})
 

@@ -27,10 +27,7 @@ from souverix.trust.keys import NamedKey, is_encrypted, to_pem
 
 group = Verbs(
     "key",
-    help='"Manage private keys in a PKCS#11 token, such as an HSM. Works offline.\n\n'
-    '"\n\n'
-    "\b\n"
-    "souverixctl pki key import release.pem --key-uri '{}' --out release.key"
+    help="Manage private keys in a PKCS#11 token, such as an HSM. Works offline.\n\n"
     "Both commands write a reference file with the key's URI and public key. The file is not secret, and can be used"
     " in place of a root, CA or signing key file. If the URI has no pin-source, you are prompted for the PIN.\n\n"
     "\b\n"

@@ -81,20 +81,7 @@ _LEAF_KINDS = [kind.value for kind in LEAF_LIFETIMES]
 
 group = Verbs(
     "pki",
-    help='"Issue and revoke certificates, and approve machines.\n\n'
-    '"\n\n'
-    "\b\n"
-    "On an offline machine, once:\n"
-    "  souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase.txt --out root\n"
-    "  souverixctl pki issue-ca global --ca-dir root --out ca-global\n"
-    "On the machine of a region (its key never leaves it):\n"
-    "  souverixctl pki request --ca-key --new-passphrase-file passphrase.txt --out ca-region-a\n"
-    "On the machine with the authority above:\n"
-    "  souverixctl pki issue-ca region-a --ca-dir ca-global --csr request.csr --out for-region-a\n"
-    "A certificate for a controller with this address, and one for a person:\n"
-    "  souverixctl pki issue controller region-a-control --ca-dir ca-region-a --ip 192.0.2.7 --out tls\n"
-    "  souverixctl pki issue user alice --ca-dir ca-region-a --out alice\n"
-    "  souverixctl pki inspect tls\n"
+    help="Issue and revoke certificates, and approve machines.\n\n"
     "init, request, issue-ca, issue and inspect work on local files, without a controller.\n\n"
     "The root CA is kept offline and signs the root domain's CA. Each domain's CA signs the CAs of its child domains,"
     " and the certificates of its own controllers, nodes, relays and users. A certificate is valid only within its"
@@ -142,7 +129,7 @@ def _parse_lifetime(text: str) -> timedelta:
 _ca_dir_option = option(
     "--ca-dir DIR",
     f"Directory of the issuing CA, containing {AUTHORITY_KEY_FILE}, {AUTHORITY_FILE} and {ROOTS_FILE}.",
-    "above",
+    "ca_dir",
     type=FILE,
     required=True,
 )
@@ -286,7 +273,7 @@ def issue_ca(
     session: Session,
     key_uri: KeyUri | None,
     domain: str,
-    above: Path,
+    ca_dir: Path,
     passphrase: bytes | None,
     public_key: EllipticCurvePublicKey | None,
     permit_dns: Sequence[str],
@@ -307,8 +294,8 @@ def issue_ca(
     """
     require_files_absent(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
     if key_uri and public_key:
-        raise BadInput("--key-uri and --csr are mutually exclusive", "DROPHINT")
-    issuer = load_ca(above, passphrase)
+        raise BadInput("--key-uri and --csr are mutually exclusive")
+    issuer = load_ca(ca_dir, passphrase)
     key = _create_key(key_uri, new_passphrase)
     certificate = issuer.issue_authority(
         public_key or key.public_key(),
@@ -349,7 +336,7 @@ def issue(
     session: Session,
     kind: str,
     name: str,
-    above: Path,
+    ca_dir: Path,
     passphrase: bytes | None,
     public_key: EllipticCurvePublicKey | None,
     dns: Sequence[str],
@@ -375,7 +362,7 @@ def issue(
     file_name = CHAIN_FILE if public_key else IDENTITY_FILE
     if not replace:
         require_files_absent(out, file_name, ROOTS_FILE)
-    issuer = load_ca(above, passphrase)
+    issuer = load_ca(ca_dir, passphrase)
     key = new_tls_key()
     certificate = issuer.issue(
         public_key or key.public_key(),
@@ -391,7 +378,7 @@ def issue(
         write_file(out / CHAIN_FILE, to_pem(chain), private=False)
     else:
         write_identity(out, key_to_pem(key), chain)
-    add_roots(out, read_roots(above / ROOTS_FILE))
+    add_roots(out, read_roots(ca_dir / ROOTS_FILE))
     _print_certificate(session.output, out, certificate)
 
 

@@ -49,15 +49,7 @@ T = TypeVar("T")
 
 group = Verbs(
     "root",
-    help='"Rotate the root signing key and distribute the root key chain.\n\n'
-    '"\n\n'
-    "\b\n"
-    "On a machine without a network, with both keys:\n"
-    "  souverix-controller keygen --out root-2.pem\n"
-    "  souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin\n"
-    "At the root's controller, as fleet-admin:\n"
-    "  souverixctl pki root publish root-chain.bin\n"
-    "Then, on each controller: trust.root_public_key = the new key, trust.root_chain = the file; restart."
+    help="Rotate the root signing key and distribute the root key chain.\n\n"
     "Every controller is configured with a root public key. The first root key signed the federation's bootstrap"
     " record (genesis), and each later root key is signed by its predecessor. Any key in this chain identifies the"
     " same federation.\n\n"
@@ -115,11 +107,11 @@ def rotate(
         ) from error
     _write_chain(out, new_chain)
     new_public_key = root_keys(new_chain.successions)[-1]
-    done = f"root key {len(new_chain.successions)} added; chain written to {out}"
+    outcome = f"root key {len(new_chain.successions)} added; chain written to {out}"
     if session.output.is_table:
         session.output.line(new_public_key)
         session.output.note(
-            f"{done}. Publish the chain, then configure every controller with the new key and chain"
+            f"{outcome}. Publish the chain, then configure every controller with the new key and chain"
         )
     else:
         session.output.document({"rootPublicKey": new_public_key, "chain": str(out)})
@@ -128,7 +120,7 @@ def rotate(
 @group.command("publish", short_help="Publish a root key chain to the federation.")
 @_chain_argument
 @options.write_options
-def publish(session: Session, file: Path, **given: Any) -> None:
+def publish(session: Session, file: Path, **option_values: Any) -> None:
     """Publish the new keys in a root key chain to every controller.
 
     Run this command directly against the root controller. Publishing cannot be undone.
@@ -137,7 +129,7 @@ def publish(session: Session, file: Path, **given: Any) -> None:
     souverixctl pki root publish root-chain.bin --dry-run
     """
     chain = _parse_file(file, MAX_CHAIN_BYTES, read_chain)
-    reply = send(session, signing_key_pb2.PublishRootChainRequest(chain=chain), given)
+    reply = send(session, signing_key_pb2.PublishRootChainRequest(chain=chain), option_values)
     present_write(session, reply, f"{counted(reply.published_count, 'new root')} published")
 
 

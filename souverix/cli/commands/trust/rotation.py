@@ -72,7 +72,7 @@ _signer_options = combined(
         "--ca-dir DIR",
         "Directory of the parent CA, if no controller hosts it. For the root domain, this is the "
         "root CA directory.",
-        "above",
+        "ca_dir",
         type=options.FILE,
     ),
     option(
@@ -124,12 +124,12 @@ _step_options = combined(
 @options.write_options
 def start(
     session: Session,
-    above: Path | None,
+    ca_dir: Path | None,
     passphrase: bytes | None,
     next_root: Path | None,
     next_passphrase: bytes | None,
     wait_timeout: Duration,
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Start a CA rotation. The domain's controller generates a new key, and the parent controller signs it.
 
@@ -140,8 +140,8 @@ def start(
     souverixctl pki rotation start global --ca-dir offline
     souverixctl pki rotation start global --ca-dir offline --new-root offline-next
     """
-    domain, request = given["domain"], rotation_pb2.StartRotationRequest()
-    signer = None if above is None else load_ca(above, passphrase)
+    domain, request = option_values["domain"], rotation_pb2.StartRotationRequest()
+    signer = None if ca_dir is None else load_ca(ca_dir, passphrase)
     if next_root is not None:
         if signer is None:
             raise BadInput(
@@ -154,7 +154,7 @@ def start(
         request.new_root.ca_certificate = to_der(
             successor.issue_successor(current_ca.public_key(), current_ca, _now())
         )
-    reply = send(session, request, given)
+    reply = send(session, request, option_values)
     if signer is not None and reply.receipt.domain and not reply.rotation.state.signed:
         pending_rotation = _wait_for_csr(session, domain, wait_timeout, reply.rotation.state.id)
         certificate = _sign_csr(signer, pending_rotation)
@@ -181,12 +181,12 @@ def start(
 @options.write_options
 def sign(
     session: Session,
-    above: Path | None,
+    ca_dir: Path | None,
     passphrase: bytes | None,
     request_out: Path | None,
     certificates: tuple[x509.Certificate, ...] | None,
     wait_timeout: Duration,
-    **given: Any,
+    **option_values: Any,
 ) -> None:
     """Provide the certificate for a rotation's new CA. This is required if no controller hosts the parent CA.
 
@@ -195,8 +195,8 @@ def sign(
     souverixctl pki rotation sign global --request-out request.csr
     souverixctl pki rotation sign global --certificate signed/ca.pem
     """
-    domain = given["domain"]
-    if [above, request_out, certificates].count(None) != 2:
+    domain = option_values["domain"]
+    if [ca_dir, request_out, certificates].count(None) != 2:
         raise BadInput("exactly one of --ca-dir, --request-out and --certificate is required")
     if request_out is not None:
         request = _wait_for_csr(session, domain, wait_timeout).request
@@ -204,28 +204,28 @@ def sign(
         session.output.note(f"CSR written to {request_out}")
         return
     sign_request = rotation_pb2.SignRotationRequest()
-    if above is not None:
-        signer = load_ca(above, passphrase)
+    if ca_dir is not None:
+        signer = load_ca(ca_dir, passphrase)
         sign_request.certificate = _sign_csr(signer, _wait_for_csr(session, domain, wait_timeout))
     elif certificates is not None:
         sign_request.certificate = to_der(certificates[0])
-    _present_step(session, send(session, sign_request, given))
+    _present_step(session, send(session, sign_request, option_values))
 
 
 @group.command("switch", short_help="Activate the new CA.")
 @_step_options
-def switch(session: Session, wait_timeout: Duration, **given: Any) -> None:
+def switch(session: Session, wait_timeout: Duration, **option_values: Any) -> None:
     """Wait until all controllers and nodes trust the new CA, then activate it. The old CA remains trusted.
 
     \b
     souverixctl pki rotation switch edge-zone-a1 --wait-timeout 10m
     """
-    _advance_rotation(session, rotation_pb2.ROTATION_STEP_SWITCH, wait_timeout, given)
+    _advance_rotation(session, rotation_pb2.ROTATION_STEP_SWITCH, wait_timeout, option_values)
 
 
 @group.command("finish", short_help="Withdraw the inactive CA.")
 @_step_options
-def finish(session: Session, wait_timeout: Duration, **given: Any) -> None:
+def finish(session: Session, wait_timeout: Duration, **option_values: Any) -> None:
     """Wait until the old CA is no longer in use, then withdraw it. This cannot be undone.
 
     After `rollback`, this command withdraws the new CA instead.
@@ -233,13 +233,13 @@ def finish(session: Session, wait_timeout: Duration, **given: Any) -> None:
     \b
     souverixctl pki rotation finish edge-zone-a1 --skip-offline
     """
-    _advance_rotation(session, rotation_pb2.ROTATION_STEP_FINISH, wait_timeout, given)
+    _advance_rotation(session, rotation_pb2.ROTATION_STEP_FINISH, wait_timeout, option_values)
 
 
 @group.command("rollback", short_help="Roll back to the old CA.")
 @_domain_argument
 @options.write_options
-def rollback(session: Session, **given: Any) -> None:
+def rollback(session: Session, **option_values: Any) -> None:
     """Roll back to the old CA.
 
     If you have already run `switch`, all controllers and nodes must switch back. Run `finish` to complete the rollback.
@@ -248,7 +248,7 @@ def rollback(session: Session, **given: Any) -> None:
     souverixctl pki rotation rollback edge-zone-a1
     """
     request = rotation_pb2.AdvanceRotationRequest(step=rotation_pb2.ROTATION_STEP_ROLL_BACK)
-    _present_step(session, send(session, request, given))
+    _present_step(session, send(session, request, option_values))
 
 
 @verbs.get.command("rotation")
@@ -265,11 +265,14 @@ def get_rotation(session: Session, domain: str) -> None:
 
 
 def _advance_rotation(
-    session: Session, step: rotation_pb2.RotationStep, timeout: Duration, given: dict[str, Any]
+    session: Session,
+    step: rotation_pb2.RotationStep,
+    timeout: Duration,
+    option_values: dict[str, Any],
 ) -> None:
     """Advances a rotation as soon as doing so would not lock anyone out. Raises `WaitedTooLong`."""
     request = rotation_pb2.AdvanceRotationRequest(step=step)
-    fill(request, given)
+    fill(request, option_values)
     last_rejection, contexts, note = (
         None,
         _find_federation_contexts(session.context),
@@ -386,8 +389,8 @@ def _show_rotation(session: Session, rotation: Rotation) -> None:
         certificate = parse_der(der)
         state = "in use" if der == rotation.certificates[0] else "accepted"
         if der in withdrawn:
-            state = "stolen" if withdrawn[der].HasField("compromise_time") else "withdrawn"
-        kind = "root" if identity_of(certificate).is_root else "authority"
+            state = "compromised" if withdrawn[der].HasField("compromise_time") else "withdrawn"
+        kind = "root" if identity_of(certificate).is_root else "intermediate"
         expiry = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
         rows.append([kind, state, expiry, fingerprint(certificate)])
     session.output.table(("KIND", "STATE", "EXPIRES", "FINGERPRINT"), rows, "")

@@ -66,7 +66,8 @@ _key_options = combined(
     "counter. Attach the statement to the release with `create artifact --envelope` or `create "
     "envelope`.\n\n"
     "\b\n"
-    "souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb --signing-key release.pem --out gw-2.json",
+    "souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb"
+    " --signing-key release.pem --out gw-2.json",
 )
 @option("--component NAME", "Component name, as used in the node configuration.", required=True)
 @option("--component-version VERSION", "Component version.", "version", required=True)
@@ -128,7 +129,7 @@ def _compute_release_digest(
 ) -> str:
     """Computes the release digest from --payload, --platform or --digest. Raises `BadInput` or `OSError`."""
     if sum(map(bool, (payload, platforms, digest))) != 1:
-        raise BadInput("exactly one of --payload, --platform and --digest is required", "DROPHINT")
+        raise BadInput("exactly one of --payload, --platform and --digest is required")
     if payload:
         return compute_file_digest(payload)
     if digest:
@@ -151,13 +152,7 @@ def _compute_release_digest(
 
 group = Verbs(
     "pins",
-    help='"Update the release signers that nodes have pinned.\n\n'
-    '"\n\n'
-    "\b\n"
-    "Each signer, on a machine without a network:\n"
-    "  souverixctl pki pins sign pins-2.toml --previous pins-1.toml --signing-key alice.pem --out pins-2.json\n"
-    "Then, as an administrator:\n"
-    "  souverixctl pki pins publish pins-2.json --domain global"
+    help="Update the release signers that nodes have pinned.\n\n"
     "A node accepts a new generation of pins once enough signers from the current generation have signed it.\n\n"
     "\b\n"
     "Each signer, on an offline machine:\n"
@@ -228,7 +223,7 @@ def sign_pins(
 @click.argument("file", metavar="FILE", type=options.FILE)
 @option("--domain DOMAIN", "Publish to the nodes in this domain and its subdomains.", required=True)
 @options.write_options
-def publish_pins(session: Session, file: Path, domain: str, **given: Any) -> None:
+def publish_pins(session: Session, file: Path, domain: str, **option_values: Any) -> None:
     """Add a pin succession to a domain's supply policy. Each node accepts it only if its current pins authorize it.
 
     \b
@@ -241,10 +236,10 @@ def publish_pins(session: Session, file: Path, domain: str, **given: Any) -> Non
         _, policy = POLICIES.fetch(session, name)
         changed = artifact_pb2.SupplyPolicy(name=name, etag=policy.etag)
         changed.spec.pin_successions.extend(dict.fromkeys([*policy.spec.pin_successions, document]))
-        return POLICIES.update(session, changed, ["spec.pin_successions"], given)
+        return POLICIES.update(session, changed, ["spec.pin_successions"], option_values)
 
-    done = f"generation {pins.generation} of pin set {pins.name} published in {domain}"
-    present_write(session, repeat_if_changed(add_succession), done)
+    outcome = f"generation {pins.generation} of pin set {pins.name} published in {domain}"
+    present_write(session, repeat_if_changed(add_succession), outcome)
 
 
 def _parse_file(path: Path, parse: Callable[[bytes], T]) -> T:

@@ -25,23 +25,23 @@ class Tunnel:
     """A single `TunnelService` RPC. `first` is the request that opens the tunnel."""
 
     def __init__(self, client: Client, first: Any) -> None:
-        self._first = first
+        self._first_request = first
         self._outgoing = SimpleQueue[TunnelFrame | None]()
-        self._replies: Iterator[Any] = client.stream(self._requests)
+        self._replies: Iterator[Any] = client.stream(self._start_request_stream)
         self._reader = ThreadPoolExecutor(1)
-        self._has_eof = self._has_sent_eof = self._is_over = False
-        self._has_room = asyncio.Event()
+        self._has_eof = self._has_sent_eof = self._is_closed = False
+        self._has_capacity = asyncio.Event()
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
         """Opens the tunnel and waits for the node's first response. Closes the tunnel on exit. Raises `Refused`."""
         self._loop = asyncio.get_running_loop()
-        self._next = self._read()
+        self._next_reply = self._read_next_reply()
         try:
-            await self._next
+            await self._next_reply
             yield
         finally:
-            self._next.cancel()
+            self._next_reply.cancel()
             self._outgoing.put(None)
             self._reader.shutdown(wait=False)
 
@@ -53,49 +53,51 @@ class Tunnel:
             try:
                 await Endpoint(self, local).run()
             except TunnelError as error:
-                raise ClientError(f"the tunnel to {self._first.node} failed: {error}") from error
-            while await self._next is not None:
-                self._next = self._read()
+                raise ClientError(
+                    f"the tunnel to {self._first_request.node} failed: {error}"
+                ) from error
+            while await self._next_reply is not None:
+                self._next_reply = self._read_next_reply()
 
     async def receive(self) -> TunnelFrame:
         """Returns the next frame. Raises `Refused` and `TunnelError`."""
-        reply = await asyncio.shield(self._next)
+        reply = await asyncio.shield(self._next_reply)
         if reply is None:
             if self._has_eof and self._has_sent_eof:
-                self._is_over = True  # The queue is no longer drained, so unblock `send`.
-                self._has_room.set()
+                self._is_closed = True  # The queue is no longer drained, so unblock `send`.
+                self._has_capacity.set()
                 # Block until cancelled, while received data is flushed.
                 await asyncio.Event().wait()
             raise TunnelError("the stream closed before all data was transferred")
-        self._next = self._read()
+        self._next_reply = self._read_next_reply()
         frame: TunnelFrame = reply.frame
         self._has_eof |= frame.eof
         return frame
 
     async def send(self, frame: TunnelFrame) -> None:
         """Queues a frame, waiting while the send queue is full."""
-        while self._outgoing.qsize() >= MAX_WAITING_FRAMES and not self._is_over:
-            self._has_room.clear()
-            await self._has_room.wait()
+        while self._outgoing.qsize() >= MAX_WAITING_FRAMES and not self._is_closed:
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
         self._has_sent_eof |= frame.eof
         self._outgoing.put(frame)
 
-    def _read(self) -> asyncio.Future[Any]:
+    def _read_next_reply(self) -> asyncio.Future[Any]:
         run = copy_context().run  # The context carries the reason for the audit log.
         return asyncio.wrap_future(self._reader.submit(run, lambda: next(self._replies, None)))
 
-    def _requests(self) -> Iterator[Any]:
+    def _start_request_stream(self) -> Iterator[Any]:
         """Returns the request stream for one attempt, with a new queue so that earlier attempts cannot consume
         frames.
         """
         self._outgoing.put(None)
         self._outgoing = SimpleQueue()
-        return chain([self._first], map(self._take, iter(self._outgoing.get, None)))
+        return chain([self._first_request], map(self._wrap_frame, iter(self._outgoing.get, None)))
 
-    def _take(self, frame: TunnelFrame) -> Any:
+    def _wrap_frame(self, frame: TunnelFrame) -> Any:
         """Wraps a dequeued frame in a request and wakes `send`. Runs in a gRPC thread that may outlive the
         event loop.
         """
         with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._has_room.set)
-        return type(self._first)(frame=frame)
+            self._loop.call_soon_threadsafe(self._has_capacity.set)
+        return type(self._first_request)(frame=frame)

@@ -59,7 +59,7 @@ def logs(
     souverixctl logs a1-gw-1 redis --since 2h -f
     """
     if since and tail is not None:
-        raise BadInput("--since and --tail are mutually exclusive", "DROPHINT")
+        raise BadInput("--since and --tail are mutually exclusive")
     query = tunnel_pb2.LogQuery(
         component=component,
         follow=follow,
@@ -110,7 +110,7 @@ def port_forward(
     ssh -o ProxyCommand='souverixctl port-forward %h ssh --stdio' admin@a1-gw-1
     """
     if stdio and local_port:
-        raise BadInput("--stdio and --local-port are mutually exclusive", "DROPHINT")
+        raise BadInput("--stdio and --local-port are mutually exclusive")
     request = tunnel_pb2.ForwardPortRequest(node=node, port=port)
     if stdio:
         signal.signal(signal.SIGHUP, lambda *_: signal.alarm(HANG_UP_GRACE_S))
