@@ -1,4 +1,4 @@
-"""Notifies watchers of commits, through bounded queues. A slow watcher is dropped, so that nobody waits for it."""
+"""Notifies watchers of commits through bounded queues. A slow watcher is dropped rather than blocking the writer."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from controller.errors.exceptions import SlowWatcher
 from federation.state.state import Applied
 
-#: Commits that a watcher may lag behind: two seconds at 1,000 commits per second. Above this, the watcher must start
-#: again from its last token.
+#: Maximum number of commits that a watcher may fall behind: two seconds at 1,000 commits per second. A watcher that
+#: exceeds this must resume from its last token.
 MAX_LAG_COMMITS = 2048
 
 
@@ -22,24 +22,24 @@ class Subscription:
         self._dropped = False
 
     def offer(self, applied: Applied) -> None:
-        """Adds a commit, or marks the watcher as too slow."""
+        """Queues a commit, or drops the subscription if its queue is full."""
         try:
             self._queue.put_nowait(applied)
         except asyncio.QueueFull:
             self._dropped = True
 
     async def commits(self) -> AsyncGenerator[Applied, None]:
-        """Yields commits in order, from the start of the subscription. Raises `SlowWatcher` once a commit was lost."""
+        """Yields all commits since the subscription started, in order. Raises `SlowWatcher` after a queue overflow."""
         while True:
             self._raise_if_dropped()
             yield await self._queue.get()
 
     async def next(self, timeout_s: float) -> Applied | None:
-        """Returns the next commit, or None if none comes within `timeout_s`. Raises `SlowWatcher`."""
+        """Returns the next commit, or None after `timeout_s`. Raises `SlowWatcher` after a queue overflow."""
         self._raise_if_dropped()
         try:
-            # Not `wait_for`: before Python 3.12, it can return a commit and lose a cancellation that comes at the same
-            # time. The commit that revokes a watcher's certificate causes exactly this case.
+            # Avoid `wait_for`: before Python 3.12, it can swallow a cancellation that coincides with a result. That
+            # happens when a commit revokes the watcher's own certificate.
             async with asyncio.timeout(timeout_s):
                 return await self._queue.get()
         except TimeoutError:
@@ -48,17 +48,17 @@ class Subscription:
     def _raise_if_dropped(self) -> None:
         if self._dropped:
             raise SlowWatcher(
-                f"the watcher fell more than {MAX_LAG_COMMITS} commits behind; start over from the last token"
+                f"the watch fell more than {MAX_LAG_COMMITS} commits behind; resume it from the last token"
             )
 
 
 class Changes:
-    """All watchers of one replica."""
+    """Publishes a replica's commits to its watchers and listeners."""
 
     def __init__(self) -> None:
         self._subscriptions: set[Subscription] = set()
         self._view_subscriptions: set[Subscription] = set()
-        #: In order of registration: a listener may rely on the updates of earlier ones.
+        #: Listeners run in registration order, so a listener may depend on earlier listeners.
         self._listeners: dict[Callable[[Applied], None], None] = {}
 
     def publish(self, applied: Applied) -> None:
@@ -69,14 +69,15 @@ class Changes:
             subscription.offer(applied)
 
     def recomputed(self, applied: Applied) -> None:
-        """Reports keys whose computed value changed without a commit, to those who subscribed with `views`."""
+        """Publishes keys whose computed value changed without a commit. Only `views` subscriptions receive them."""
         for subscription in self._view_subscriptions:
             subscription.offer(applied)
 
     @contextmanager
     def listen(self, listener: Callable[[Applied], None]) -> Iterator[None]:
-        """Calls a function with every commit until the block ends. The function must be quick. It must not raise, and
-        must not add or remove listeners.
+        """Calls `listener` for every commit until the block exits.
+
+        The listener must be fast, must not raise, and must not add or remove listeners.
         """
         self._listeners[listener] = None
         try:
@@ -86,8 +87,9 @@ class Changes:
 
     @contextmanager
     def subscribe(self, *, views: bool = False) -> Iterator[Subscription]:
-        """Returns a subscription that ends with the block. It misses no commit applied after its start. With `views`,
-        it also receives the changes from `recomputed`.
+        """Subscribes to all commits until the block exits.
+
+        If `views` is set, the subscription also receives changes to computed values, such as drift.
         """
         subscription = Subscription()
         self._subscriptions.add(subscription)

@@ -1,10 +1,10 @@
-"""How a column of nodes is declared: as one annotated field of `NodeSummary`.
+"""Types for declaring node columns. Each annotated field of `NodeSummary` declares one column:
 
     region: Annotated[str, Field("spec.region", "region", copied=True)] = ""
 
-The type decides how the column is held: a type of this module, `bool` or `float` as numbers, any other as codes of
-interned values. The default is the value of a node that lacks the fact. Each `Field` offers the column to filters,
-orders and counts. The column is saved in the field of `StoredSummary` that has its name.
+The type determines the storage: `bool`, `float` and this module's integer types are stored directly, and all other
+types are interned. The default applies to nodes that have no value. Each `Field` exposes the column for filtering,
+sorting and grouping. The column is persisted in the `StoredSummary` field of the same name.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NEVER = -(2**63)
 
 
 class Number(NamedTuple):
-    """Marks a column of numbers. A value outside of the type's range is clamped; that of an enum becomes 0."""
+    """Marks a numeric column. Out-of-range values are clamped, or replaced with 0 for an enum."""
 
     dtype: Any
     is_enum: bool = False
@@ -46,18 +46,18 @@ _PLAIN_NUMBERS: Final = {bool: Number(np.bool_), float: Number(np.float64)}
 class FieldType(enum.Enum):
     """The type of a field's values. It determines how they are compared."""
 
-    ID = "an id"
-    TEXT = "a text"
+    ID = "an ID"
+    TEXT = "a string"
     VERSION = "a version"
-    ENUM = "a value of an enum"
-    HASHED = "a text that is found only as a whole"
+    ENUM = "an enum"
+    HASHED = "an exact-match string"
     NUMBER = "a number"
-    FLAG = "true or false"
-    TIME = "a time"
+    FLAG = "a boolean"
+    TIME = "a timestamp"
     DURATION = "a duration"
-    TAGS = "a set of words"
-    LABELS = "a set of named values"
-    SEARCH = "a text to search for"
+    TAGS = "a set of strings"
+    LABELS = "a map of labels"
+    SEARCH = "a search term"
 
 
 _MESSAGE_TYPES: Final = {
@@ -68,26 +68,26 @@ _MESSAGE_TYPES: Final = {
 
 @dataclass(frozen=True)
 class Field:
-    """A field of filters: its path in `souverix.v1.Node`, and short names separated by spaces."""
+    """A queryable field, identified by its path in `souverix.v1.Node` or by one of its space-separated short names."""
 
     path: str
     short_names: str = ""
     _: KW_ONLY
-    #: How it is compared, if that does not follow from the path's type.
+    #: Overrides the comparison type that is inferred from the protobuf field.
     compared_as: FieldType | None = None
-    #: True: the column is filled with the value at `path`, which must be declared or reported.
+    #: If True, the column is copied directly from `path`, which must be a declared or reported value.
     copied: bool = False
-    #: The largest number that is copied.
+    #: Upper limit to which a copied number is clamped.
     at_most: int | None = None
-    #: For an optional number: what it is compared as when it is not set. None: it matches no comparison then.
+    #: The value to use in comparisons when an optional number is unset. If None, an unset number never matches.
     unset_as: int | None = None
-    #: For a column of tuples: the index within the tuple. For a set of words: within each member.
+    #: The field's index in a tuple column or, for a set of tuples, in each member.
     part: int | None = None
-    #: True: the value is a `ByComponent`, and a query may append a component name, as in "version.sip".
+    #: If True, the value is a `ByComponent`, and a query may append a component name, as in "version.sip".
     per_component: bool = False
-    #: The component that a query has named.
+    #: The component that the query selects.
     component: str = VIEW
-    #: Both are set from the declaration of the column.
+    #: The column's name and default value, filled in from its declaration.
     column: str = ""
     empty: Any = 0
 
@@ -97,7 +97,7 @@ class Field:
         return self.short_names.split()
 
     def value_in(self, stored: Any) -> Any:
-        """Returns its part of a value of the column."""
+        """Extracts this field's value from a stored column value."""
         if self.per_component:
             values = stored if self.part is None else stored[self.part]
             if self.compared_as is FieldType.TAGS:
@@ -106,12 +106,12 @@ class Field:
         if self.part is None:
             return stored
         if self.compared_as is FieldType.TAGS:
-            return tuple(dict.fromkeys(filter(None, (each[self.part] for each in stored))))
+            return tuple(dict.fromkeys(filter(None, (member[self.part] for member in stored))))
         return stored[self.part]
 
     @cached_property
     def descriptors(self) -> list[Any]:
-        """The fields of the contract along `path`. Raises `KeyError` if one does not exist."""
+        """The protobuf field descriptors along `path`. Raises `KeyError` if the path does not exist."""
         message: Any = node_pb2.Node.DESCRIPTOR
         fields = []
         for name in self.path.split("."):
@@ -121,12 +121,12 @@ class Field:
 
     @cached_property
     def descriptor(self) -> Any:
-        """The last of `descriptors`."""
+        """The protobuf descriptor of the field itself."""
         return self.descriptors[-1]
 
     @cached_property
     def type(self) -> FieldType:
-        """How its values are compared."""
+        """The type that determines how the field's values are compared."""
         if self.compared_as is not None:
             return self.compared_as
         field = self.descriptor
@@ -143,19 +143,21 @@ class ColumnSpec(NamedTuple):
     """One declared column."""
 
     name: str
-    #: None: it holds codes of interned values.
+    #: The numeric storage type, or None for an interned column.
     number: Number | None
     empty: Any
     fields: tuple[Field, ...]
 
 
-def columns_of(summary_type: Any) -> list[ColumnSpec]:
-    """Returns the columns that the fields of a named tuple declare, in their order."""
+def parse_column_specs(summary_type: Any) -> list[ColumnSpec]:
+    """Returns the columns declared by the fields of a named tuple, in declaration order."""
     columns = []
     for name, hint in get_type_hints(summary_type, include_extras=True).items():
-        value_type, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-        number = next((m for m in marks if isinstance(m, Number)), _PLAIN_NUMBERS.get(value_type))
+        value_type, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+        number = next(
+            (m for m in metadata if isinstance(m, Number)), _PLAIN_NUMBERS.get(value_type)
+        )
         empty = summary_type._field_defaults.get(name, "")
-        fields = (replace(m, column=name, empty=empty) for m in marks if isinstance(m, Field))
+        fields = (replace(m, column=name, empty=empty) for m in metadata if isinstance(m, Field))
         columns.append(ColumnSpec(name, number, empty, tuple(fields)))
     return columns

@@ -15,8 +15,14 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.facts import Facts
-from controller.readmodel.drift_cache import DIGEST_BYTES, UNSHARED, Basis, Comparison, DomainInputs
-from controller.readmodel.ids import FIRST_ROWS, GROWTH, IdIndex
+from controller.readmodel.drift_cache import (
+    DIGEST_BYTES,
+    UNSHARED,
+    DomainInputs,
+    DriftComparison,
+    RowInputs,
+)
+from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
 from controller.readmodel.totals import HEALTHY_FIELDS, Totals
 from souverix.v1.drift_pb2 import DriftDelay
@@ -25,7 +31,7 @@ V = TypeVar("V", bound=Hashable)
 
 
 class Interner(Generic[V]):
-    """Values by code. Codes have no gaps, and the value of a code never changes."""
+    """Maps values to consecutive integer codes. A code is never reassigned."""
 
     __slots__ = ("__weakref__", "_codes", "values")
 
@@ -37,7 +43,7 @@ class Interner(Generic[V]):
         return len(self.values)
 
     def code(self, value: V) -> int:
-        """Returns the code of a value. Gives it a new code if it has none."""
+        """Returns the code for a value, assigning a new code if necessary."""
         code = self._codes.get(value)
         if code is None:
             code = self._codes[value] = len(self.values)
@@ -49,12 +55,12 @@ class Interner(Generic[V]):
         return self._codes.get(value)
 
     def existing_codes(self, values: Iterable[V]) -> list[int]:
-        """Returns the codes of those values that have one, without the code of the empty value."""
+        """Returns the codes for the given values, skipping unknown values and the empty value."""
         return [code for code in map(self._codes.get, values) if code]
 
 
 class CachedPredicate(Generic[V]):
-    """A condition that is evaluated once for each value, because the value of a code never changes."""
+    """A predicate over interned values that is evaluated only once per distinct value."""
 
     __slots__ = ("_holds", "_of", "_results")
 
@@ -64,7 +70,7 @@ class CachedPredicate(Generic[V]):
         self._results = np.empty(0, np.bool_)
 
     def where(self, interner: Interner[V]) -> npt.NDArray[np.bool_]:
-        """Returns for each code whether its value fulfils the condition. Callers must not change the array."""
+        """Returns the predicate's result for every code. Callers must not modify the array."""
         if self._of is None or self._of() is not interner:
             self._of, self._results = weakref.ref(interner), np.empty(0, np.bool_)
         new_values = interner.values[len(self._results) :]
@@ -77,49 +83,53 @@ class CachedPredicate(Generic[V]):
 Column = npt.NDArray[Any]
 Rows = slice | npt.NDArray[np.int64]
 
-#: Columns that hold numbers directly, by field of `NodeSummary`: type and empty value.
+#: The dtype and default value of each numeric column, by `NodeSummary` field name.
 NUMBERS: dict[str, tuple[Any, float]] = {
     column.name: (column.number.dtype, column.empty) for column in COLUMNS if column.number
 }
 
-#: Columns that hold codes of interned values, with the empty value of each.
+#: The default value of each interned column.
 INTERNED: dict[str, Any] = {column.name: column.empty for column in COLUMNS if not column.number}
 
-#: Columns that tell what a row was computed from.
+#: Columns that record the inputs from which a row was computed.
 BASIS: dict[str, Any] = {"inputs": f"S{DIGEST_BYTES}", "domain_inputs": np.int32}
 
-#: Values of the column "stale": the node must be compared again, or read again.
+#: Values of the "stale" column: the node needs a new drift comparison, or must be read again in full.
 COMPARE, READ = 1, 2
 
 _NO_ROWS = np.empty(0, np.int64)
 
 
 class NodeColumns:
-    """The rows of all nodes. If a node does not exist (any more), its row is not `present`."""
+    """The columnar table of all nodes. A deleted node keeps its row, with the "present" column set to False."""
 
     def __init__(self, facts: Facts | None = None) -> None:
-        #: What the rows are made from. Trust scores also need its releases and authorities.
+        #: The replicated state behind the rows. Trust scores also read releases and CAs from it.
         self.facts = facts
-        #: Counts the rollouts that have yet to begin at some rows, at a time in ms. None: not known, as of the past.
+        #: Given rows and a time in ms, counts each node's pending rollouts. None if unavailable, as in historical
+        #: views.
         self.pending_rollouts: Callable[[npt.NDArray[np.int64], int], Column] | None = None
-        #: Adds what the node of a row is waiting for, at a time in ms, to a delay. None: as for `pending_rollouts`.
+        #: Given a row and a time in ms, fills in why the node's update is delayed. None if unavailable.
         self.explain_wait: Callable[[int, int, DriftDelay], None] | None = None
         self.ids = IdIndex()
         self.values: dict[str, Interner[Any]] = {n: Interner(v) for n, v in INTERNED.items()}
         self.totals = Totals()
         self._columns: dict[str, Column] = {
-            **{name: np.full(FIRST_ROWS, empty, kind) for name, (kind, empty) in NUMBERS.items()},
-            **{name: np.zeros(FIRST_ROWS, np.int32) for name in INTERNED},
-            "drift_kinds": np.zeros(FIRST_ROWS, np.uint8),  # Four kinds have only 16 combinations.
-            **{name: np.zeros(FIRST_ROWS, kind) for name, kind in BASIS.items()},
-            "present": np.zeros(FIRST_ROWS, np.bool_),
-            "stale": np.zeros(FIRST_ROWS, np.uint8),
-            "unsaved": np.zeros(FIRST_ROWS, np.bool_),
+            **{name: np.full(INITIAL_ROWS, empty, kind) for name, (kind, empty) in NUMBERS.items()},
+            **{name: np.zeros(INITIAL_ROWS, np.int32) for name in INTERNED},
+            "drift_kinds": np.zeros(
+                INITIAL_ROWS, np.uint8
+            ),  # Four kinds have only 16 combinations.
+            **{name: np.zeros(INITIAL_ROWS, kind) for name, kind in BASIS.items()},
+            "present": np.zeros(INITIAL_ROWS, np.bool_),
+            "stale": np.zeros(INITIAL_ROWS, np.uint8),
+            "unsaved": np.zeros(INITIAL_ROWS, np.bool_),
         }
         self.domain_inputs: Interner[DomainInputs] = Interner(DomainInputs())
-        #: Rows whose drift will change by time alone, and when (ms). Few nodes have waivers or limits for dates.
+        #: By row, when the node's drift will change without a commit. Sparse, because few nodes have waivers or date
+        #: limits.
         self._expiry_ms: dict[int, int] = {}
-        #: The earliest of these times that has not been handled. So it is known at once if nothing is due.
+        #: The earliest unprocessed time in `_expiry_ms`, which avoids a scan when nothing is due.
         self._next_expiry_ms = sys.maxsize
 
     def __len__(self) -> int:
@@ -132,34 +142,36 @@ class NodeColumns:
         return self.ids.nbytes + sum(column.nbytes for column in self._columns.values())
 
     def reserve(self, rows: int) -> None:
-        """Makes room for `rows` rows at once."""
+        """Grows the capacity to at least `rows` rows."""
         self.ids.reserve(rows)
         missing_rows = rows - len(self._columns["present"])
         if missing_rows <= 0:
             return
         for name, column in self._columns.items():
-            added = np.zeros(missing_rows, column.dtype)
+            padding = np.zeros(missing_rows, column.dtype)
             if name in NUMBERS:
-                added.fill(NUMBERS[name][1])
-            self._columns[name] = np.concatenate([column, added])
+                padding.fill(NUMBERS[name][1])
+            self._columns[name] = np.concatenate([column, padding])
 
     def column(self, name: str, rows: Rows = slice(None)) -> Column:
-        """Returns a column, or some rows of it. The result is a view if `rows` is a slice."""
+        """Returns the selected rows of a column. The result is a view if `rows` is a slice."""
         return self._columns[name][: len(self.ids)][rows]
 
     def put(
         self,
         node_id: str,
         summary: NodeSummary | None,
-        basis: Basis = Basis(),  # noqa: B008
+        basis: RowInputs = RowInputs(),  # noqa: B008
     ) -> bool:
-        """Stores a node's summary; None: it does not exist. Returns whether anything changed."""
+        """Stores a node's summary, or marks the node as absent if `summary` is None. Returns whether the row
+        changed.
+        """
         row = self.ids.row_of(node_id)
         if row is None:
             if summary is None:
                 return False
             row = self._new_row(node_id)
-        before = self.summary(row)
+        previous = self.summary(row)
         self._columns["stale"][row] = 0
         self._columns["unsaved"][row] = True
         self._columns["inputs"][row] = basis.inputs
@@ -167,34 +179,34 @@ class NodeColumns:
         if summary is None:
             self._expiry_ms.pop(row, None)
         else:
-            summary = _bounded(summary)
+            summary = _clamp_summary(summary)
             if summary.valid_until_ms == sys.maxsize:
                 self._expiry_ms.pop(row, None)
             else:
                 self._set_expiry(row, summary.valid_until_ms)
-        if before == summary:
+        if previous == summary:
             return False
-        if before is not None:
-            self._count(before, -1)
+        if previous is not None:
+            self._count(previous, -1)
         self._columns["present"][row] = summary is not None
         if summary is not None:
             columns = self._columns
-            for name, value in zip(NUMBERS, _numbers_of(summary), strict=True):
+            for name, value in zip(NUMBERS, _get_numbers(summary), strict=True):
                 columns[name][row] = value
             for (name, interner), value in zip(
-                self.values.items(), _interned_of(summary), strict=True
+                self.values.items(), _get_interned(summary), strict=True
             ):
                 columns[name][row] = interner.code(value)
             self._count(summary, 1)
         return True
 
     def load(
-        self, node_ids: Sequence[str], summaries: Sequence[NodeSummary], bases: Sequence[Basis]
+        self, node_ids: Sequence[str], summaries: Sequence[NodeSummary], bases: Sequence[RowInputs]
     ) -> None:
-        """Adds many nodes that have no row yet, as read from the store."""
+        """Bulk-loads summaries from the store. The nodes must not have rows yet."""
         first, end = len(self.ids), len(self.ids) + len(node_ids)
         if end > len(self._columns["present"]):
-            self.reserve(max(end, int(first * (1 + GROWTH))))
+            self.reserve(max(end, int(first * (1 + GROWTH_FRACTION))))
         self.ids.extend(node_ids)
         fields = dict(zip(NodeSummary._fields, zip(*summaries, strict=True), strict=True))
         columns = {name: column[first:end] for name, column in self._columns.items()}
@@ -215,43 +227,50 @@ class NodeColumns:
     def put_comparisons(
         self,
         rows: npt.NDArray[np.int64],
-        which: npt.NDArray[np.int64],
-        comparisons: Sequence[Comparison],
+        comparison_indexes: npt.NDArray[np.int64],
+        comparisons: Sequence[DriftComparison],
         domain_inputs: npt.NDArray[np.int32],
     ) -> npt.NDArray[np.int64]:
-        """Stores new comparisons. `which` gives, for each of `rows`, the index of its comparison in `comparisons`.
-        `domain_inputs` gives the code of its domain's inputs. Returns the rows that changed.
+        """Stores new drift comparisons and returns the rows that changed.
+
+        Args:
+            rows: The rows to update.
+            comparison_indexes: For each row, the index of its result in `comparisons`.
+            comparisons: The distinct comparison results.
+            domain_inputs: For each row, the interned code of its `DomainInputs`.
         """
         self._columns["domain_inputs"][rows] = domain_inputs
         self._columns["stale"][rows] = 0
-        fields = zip(Comparison._fields, zip(*comparisons, strict=True), strict=True)
-        return self._replace(rows, {name: self._array(name, each)[which] for name, each in fields})
+        fields = zip(DriftComparison._fields, zip(*comparisons, strict=True), strict=True)
+        return self._replace(
+            rows, {name: self._array(name, values)[comparison_indexes] for name, values in fields}
+        )
 
     def put_fields(self, rows: npt.NDArray[np.int64], fields: Sequence[Mapping[str, Any]]) -> None:
-        """Stores the same fields of several nodes, each by name. `fields` has one entry for each of `rows`."""
-        values = zip(*(each.values() for each in fields), strict=True)
+        """Updates selected fields. `fields` has one mapping per row, all with the same keys in the same order."""
+        values = zip(*(row_fields.values() for row_fields in fields), strict=True)
         self._replace(rows, {n: self._array(n, v) for n, v in zip(fields[0], values, strict=True)})
 
     def _array(self, name: str, values: Sequence[Any]) -> Column:
-        """Returns values in the form in which a column holds them."""
+        """Converts values to the column's storage format, interning or clamping them as needed."""
         if name in self.values:
             values = list(map(self.values[name].code, values))
         try:
             return np.array(values, self._columns[name].dtype)
         except OverflowError:
-            return self._array(name, [_within_range(name, value) for value in values])
+            return self._array(name, [_clamp(name, value) for value in values])
 
     def _replace(
-        self, rows: npt.NDArray[np.int64], after: Mapping[str, Column]
+        self, rows: npt.NDArray[np.int64], new_values: Mapping[str, Column]
     ) -> npt.NDArray[np.int64]:
-        """Replaces some columns of some rows. Returns the rows that changed."""
+        """Overwrites the given columns in `rows` and updates the totals. Returns the rows that changed."""
         changed = np.zeros(len(rows), np.bool_)
         removed, added = {}, {}
-        for name, array in after.items():
-            before = self._columns[name][rows]
-            if (differs := before != array).any():
+        for name, array in new_values.items():
+            old_values = self._columns[name][rows]
+            if (differs := old_values != array).any():
                 changed |= differs
-                removed[name], added[name] = before, array
+                removed[name], added[name] = old_values, array
                 self._columns[name][rows] = array
         if not HEALTHY_FIELDS.isdisjoint(added):
             for name in HEALTHY_FIELDS.difference(added):
@@ -263,21 +282,21 @@ class NodeColumns:
         return rows[changed]
 
     def clear_stale(self, node_id: str) -> None:
-        """Gives up on a node that cannot be read. Its row stays, and its next report has it read again."""
+        """Stops retrying a node that failed to load. Its row is retained, and its next report triggers a full read."""
         row = self.ids.row_of(node_id)
         if row is not None:
             self._columns["stale"][row] = self._columns["report_digest"][row] = 0
 
     def read_again(self, rows: npt.NDArray[np.int64]) -> None:
-        """Marks rows to be read again, because comparing them is not enough."""
+        """Marks rows as needing a full read."""
         self._columns["stale"][rows] = READ
 
     def saved(self, rows: npt.NDArray[np.int64]) -> None:
-        """Notes that rows are saved in the store in their current form."""
+        """Marks rows as persisted in the store."""
         self._columns["unsaved"][rows] = False
 
-    def summaries(self, rows: npt.NDArray[np.int64]) -> list[tuple[NodeSummary | None, Basis]]:
-        """Returns the summaries of some rows, and what they were computed from."""
+    def summaries(self, rows: npt.NDArray[np.int64]) -> list[tuple[NodeSummary | None, RowInputs]]:
+        """Returns the summary in each row, with the inputs from which it was computed."""
         lists: dict[str, list[Any]] = {n: self._columns[n][rows].tolist() for n in NUMBERS}
         for name, interner in self.values.items():
             lists[name] = [interner.values[code] for code in self._columns[name][rows].tolist()]
@@ -287,7 +306,7 @@ class NodeColumns:
         )
         domain_inputs = self._columns["domain_inputs"][rows].tolist()
         return [
-            (summary if present else None, Basis(self.domain_inputs.values[code], inputs))
+            (summary if present else None, RowInputs(self.domain_inputs.values[code], inputs))
             for summary, present, code, inputs in zip(
                 summaries,
                 self._columns["present"][rows].tolist(),
@@ -317,19 +336,20 @@ class NodeColumns:
         stale[rows] = np.maximum(stale[rows], np.where(is_unshared, READ, staleness))
 
     def mark_ended(self, now_ms: int) -> None:
-        """Marks the rows whose drift has changed by time alone until `now_ms`."""
+        """Marks rows as stale if a waiver or date limit has changed their drift by `now_ms`."""
         if self._next_expiry_ms > now_ms:
             return
-        for row in [row for row, end in self._expiry_ms.items() if end <= now_ms]:
+        for row in [row for row, expiry_ms in self._expiry_ms.items() if expiry_ms <= now_ms]:
             self._columns["stale"][row] = READ
         self._next_expiry_ms = min(
-            (end for end in self._expiry_ms.values() if end > now_ms), default=sys.maxsize
+            (expiry_ms for expiry_ms in self._expiry_ms.values() if expiry_ms > now_ms),
+            default=sys.maxsize,
         )
 
     def stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
-        """Returns at most `limit` rows that must be read, or compared, again."""
+        """Returns up to `limit` rows that have the given staleness (`READ` or `COMPARE`)."""
         stale = self.column("stale")
-        # Usually there are none. This check finds that out in a fifth of the time.
+        # Fast path: usually no row is stale, and this check is five times faster than the search.
         if not stale.view(np.bool_).any():
             return _NO_ROWS
         return np.flatnonzero(stale == staleness)[:limit]
@@ -353,8 +373,8 @@ class NodeColumns:
         yield from np.flatnonzero(self.column("present")).tolist()
 
     def subjects(self, rows: npt.NDArray[np.int64]) -> Iterator[str]:
-        """Yields the nodes in some rows, as "nodes/{id}"."""
-        return (f"nodes/{each.decode()}" for each in self.ids.column(rows).tolist())
+        """Yields the subject ("nodes/{id}") of each row."""
+        return (f"nodes/{node_id.decode()}" for node_id in self.ids.column(rows).tolist())
 
     def _set_expiry(self, row: int, end_ms: int) -> None:
         self._expiry_ms[row] = end_ms
@@ -377,33 +397,33 @@ class NodeColumns:
     def _new_row(self, node_id: str) -> int:
         row = self.ids.add(node_id)
         if row == len(self._columns["present"]):
-            self.reserve(row + max(FIRST_ROWS, int(row * GROWTH)))
+            self.reserve(row + max(INITIAL_ROWS, int(row * GROWTH_FRACTION)))
         return row
 
 
-_numbers_of = attrgetter(*NUMBERS)
-_interned_of = attrgetter(*INTERNED)
+_get_numbers = attrgetter(*NUMBERS)
+_get_interned = attrgetter(*INTERNED)
 
-#: The columns of integers, each with its range, and whether it holds an enum.
+#: (minimum, maximum, is_enum) for each integer column.
 _RANGES = {
     column.name: (int(limits.min), int(limits.max), column.number.is_enum)
     for column in COLUMNS
     if column.number and np.issubdtype(column.number.dtype, np.integer)
     for limits in [np.iinfo(column.number.dtype)]
 }
-_integers_of = attrgetter(*_RANGES)
+_get_integers = attrgetter(*_RANGES)
 _MINIMA, _MAXIMA, _ = zip(*_RANGES.values(), strict=True)
 
 
-def _bounded(summary: NodeSummary) -> NodeSummary:
-    """Limits the numbers of a summary to what the columns can hold. Peers can send any value."""
-    values = _integers_of(summary)
+def _clamp_summary(summary: NodeSummary) -> NodeSummary:
+    """Clamps a summary's integers to the ranges of their columns, because peers can send arbitrary values."""
+    values = _get_integers(summary)
     if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
         return summary
-    bounded: dict[str, Any] = {n: _within_range(n, v) for n, v in zip(_RANGES, values, strict=True)}
-    return summary._replace(**bounded)
+    clamped: dict[str, Any] = {n: _clamp(n, v) for n, v in zip(_RANGES, values, strict=True)}
+    return summary._replace(**clamped)
 
 
-def _within_range(name: str, value: int) -> int:
+def _clamp(name: str, value: int) -> int:
     minimum, maximum, is_enum = _RANGES[name]
     return 0 if is_enum and not minimum <= value <= maximum else min(max(value, minimum), maximum)

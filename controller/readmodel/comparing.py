@@ -1,4 +1,4 @@
-"""Compares rows with changed policies. Of each group of equal nodes, only one is read."""
+"""Recomputes drift after a policy change, reading only one node from each group of equivalent nodes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import numpy.typing as npt
 
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.drift_cache import DomainInputsCache, DriftCacheKey
-from controller.readmodel.summariser import Summariser
+from controller.readmodel.summariser import Summarizer
 
 
-class Compared(NamedTuple):
-    """What `compare_rows` has done."""
+class CompareResult(NamedTuple):
+    """The result of `compare_rows`."""
 
-    #: The rows that got a comparison.
+    #: The rows whose drift comparison was refreshed.
     rows: npt.NDArray[np.int64]
     #: The nodes ("nodes/{id}") whose rows changed.
     changed: list[str]
@@ -26,18 +26,26 @@ class Compared(NamedTuple):
 
 def compare_rows(
     columns: NodeColumns,
-    summariser: Summariser,
+    summariser: Summarizer,
     rows: npt.NDArray[np.int64],
     read: Callable[[Iterable[str]], list[str]],
     max_reads: int,
-) -> Compared:
-    """Gives rows their present comparisons. Rows that would need more than `max_reads` reads stay as they are. `read`
-    reads nodes into their rows, and returns those that changed.
+) -> CompareResult:
+    """Refreshes the drift comparison of the given rows.
+
+    Args:
+        columns: The node table to update.
+        summariser: Provides the comparison cache and the domain inputs.
+        rows: The rows to refresh.
+        read: Reads nodes in full, which also fills the cache, and returns the subjects that changed.
+        max_reads: The maximum number of nodes to read. Rows that would need further reads remain stale.
     """
     changed: list[str] = []
     results, members, domain_inputs = [], [], []
     reads = 0
-    for (cache_key, code), group in _groups(columns, summariser.domain_inputs, rows).items():
+    for (cache_key, code), group in _group_by_cache_key(
+        columns, summariser.domain_inputs, rows
+    ).items():
         comparison = summariser.comparisons.get(cache_key)
         if comparison is None and reads < max_reads:
             reads += 1
@@ -49,18 +57,20 @@ def compare_rows(
             results.append(comparison)
             members.append(group)
             domain_inputs.append(code)
-    compared = np.array([row for group in members for row in group], np.int64)
+    compared_rows = np.array([row for group in members for row in group], np.int64)
     if results:
-        which = np.repeat(np.arange(len(results)), [len(group) for group in members])
-        codes = np.array(domain_inputs, np.int32)[which]
-        changed += columns.subjects(columns.put_comparisons(compared, which, results, codes))
-    return Compared(compared, changed, reads)
+        result_indexes = np.repeat(np.arange(len(results)), [len(group) for group in members])
+        codes = np.array(domain_inputs, np.int32)[result_indexes]
+        changed += columns.subjects(
+            columns.put_comparisons(compared_rows, result_indexes, results, codes)
+        )
+    return CompareResult(compared_rows, changed, reads)
 
 
-def _groups(
+def _group_by_cache_key(
     columns: NodeColumns, inputs_cache: DomainInputsCache, rows: npt.NDArray[np.int64]
 ) -> dict[tuple[DriftCacheKey, int], list[int]]:
-    """Groups rows by what their comparison depends on, and by the code of their domain's inputs."""
+    """Groups rows by drift cache key and by the interned code of their domain inputs."""
     domains, tags = columns.values["domain"].values, columns.values["tags"].values
     domain_inputs = {
         domain: (current := inputs_cache.of(domains[domain]), columns.domain_inputs.code(current))

@@ -1,6 +1,6 @@
-"""Sums up the nodes of domains as clients see them.
+"""Builds the domain summaries that the API returns.
 
-Adds to the plain counts of `totals` which modes are unknown now, and the time of the oldest report.
+A summary combines the counts from `totals` with controller reachability and the time of the oldest report.
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ from controller.fleet.twin.domain import live_subtree
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.subset import Subset
-from controller.readmodel.totals import UPDATES, Sums
+from controller.readmodel.subset import NodeSubset
+from controller.readmodel.totals import UPDATES, NodeSums
 from federation.state.state import FederationState
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
 
 class DomainTree:
-    """The subtrees without deleted domains, cached until the tree changes. Of the retired domains, they have only
-    those in `retired`: an answer about the past needs the ones that still counted then.
+    """Caches each domain's subtree, excluding deleted and retired domains.
+
+    The domains in `retired` are included anyway, for point-in-time views from before their retirement.
     """
 
     def __init__(self, state: FederationState, retired: Sequence[str] = ()) -> None:
@@ -42,11 +43,11 @@ class DomainTree:
         self._subtrees: dict[str, list[str]] = {}
 
     def forget(self) -> None:
-        """Clears the cache, because the tree has changed."""
+        """Clears the cache. Call this when the domain tree changes."""
         self._subtrees.clear()
 
     def subtree(self, domain: str) -> list[str]:
-        """Returns the domain and the domains below it, parents first."""
+        """Returns the domain and its descendants, parents first."""
         domains = self._subtrees.get(domain)
         if domains is None:
             domains = self._subtrees[domain] = live_subtree(self._state, domain)
@@ -54,82 +55,84 @@ class DomainTree:
         return domains
 
 
-#: Rows above which the time of the oldest report may be cached. A pass over more rows takes over a millisecond.
-MANY_ROWS = 50_000
+#: Row count from which a stale oldest-report time may be served. Scanning more rows takes over a millisecond.
+CACHE_MIN_ROWS = 50_000
 
-#: Longest time that it is cached.
-OLDEST_AGE_MS = 1000
+#: Maximum age of the cached oldest-report time.
+CACHE_TTL_MS = 1000
 
 
 class OldestReports:
-    """Until when the reported states of a domain's nodes are known. With many nodes, this can be up to a second old."""
+    """Tracks the oldest reported node state in each domain. In large fleets, results can be up to a second old."""
 
-    def __init__(self, columns: NodeColumns | Subset) -> None:
+    def __init__(self, columns: NodeColumns | NodeSubset) -> None:
         self._columns = columns
         self._at_ms = NEVER
         self._changes = -1
-        #: By domain: the earliest time, and whether there are linked nodes.
+        #: By domain code: the oldest report time, and whether any node is connected.
         self._oldest: npt.NDArray[np.int64] = np.empty(0, np.int64)
         self._has_linked: npt.NDArray[np.bool_] = np.empty(0, np.bool_)
 
     def of(
         self, domains: Sequence[str], now_ms: int, unreachable_since_ms: Mapping[str, int]
     ) -> int | None:
-        """Returns this time for some domains, in milliseconds since the epoch, or None if no node has reported.
-        `unreachable_since_ms` has those of them whose controllers cannot be reached.
+        """Returns the time up to which every reported state in `domains` is known, or None if no node has reported.
+
+        Times are in milliseconds since the epoch. `unreachable_since_ms` contains the domains whose controllers are
+        unreachable.
         """
         codes = self._columns.values["domain"].existing_codes(domains)
         changes = self._columns.totals.changes
-        is_old = abs(now_ms - self._at_ms) >= OLDEST_AGE_MS
-        if changes != self._changes and (is_old or len(self._columns) < MANY_ROWS):
+        is_expired = abs(now_ms - self._at_ms) >= CACHE_TTL_MS
+        if changes != self._changes and (is_expired or len(self._columns) < CACHE_MIN_ROWS):
             self._recompute()
             self._at_ms, self._changes = now_ms, changes
         valid_codes = [code for code in codes if code < len(self._oldest)]
-        oldest = int(self._oldest[valid_codes].min()) if valid_codes else _NONE
+        oldest = int(self._oldest[valid_codes].min()) if valid_codes else _NO_REPORT
         for domain, since_ms in unreachable_since_ms.items():
             code = self._columns.values["domain"].existing_code(domain)
             if code is not None and code < len(self._has_linked) and self._has_linked[code]:
                 oldest = min(oldest, since_ms)
-        return min(oldest, now_ms) if oldest != _NONE else None
+        return min(oldest, now_ms) if oldest != _NO_REPORT else None
 
     def _recompute(self) -> None:
         columns = self._columns
         until, domain = columns.column("unchanged_until_ms"), columns.column("domain")
         has_reported = columns.column("present") & (until != NEVER)
         count = len(columns.values["domain"])
-        self._oldest = np.full(count, _NONE, np.int64)
+        self._oldest = np.full(count, _NO_REPORT, np.int64)
         np.minimum.at(self._oldest, domain[has_reported], until[has_reported])
         linked = domain[has_reported & (until == PRESENT_MS)]
         self._has_linked = np.bincount(linked, minlength=count) > 0
 
 
-_NONE = np.iinfo(np.int64).max
+_NO_REPORT = np.iinfo(np.int64).max
 
 
 class ScopeSums:
-    """Totals over the nodes in some domains. The mode of a node is unknown while its controller is unreachable."""
+    """Node totals for a set of domains. A node's mode is reported as unknown while its controller is unreachable."""
 
     def __init__(
-        self, columns: NodeColumns | Subset, domains: Sequence[str], freshness: Freshness
+        self, columns: NodeColumns | NodeSubset, domains: Sequence[str], freshness: Freshness
     ) -> None:
-        codes_of, totals = columns.values["domain"].existing_codes, columns.totals
+        to_codes, totals = columns.values["domain"].existing_codes, columns.totals
         unreachable = [d for d in domains if freshness.unreachable_since_ms(d) is not None]
-        self.sums = totals.of(codes_of(domains))
-        self._unreachable_sums = totals.numbers_of(codes_of(unreachable)) if unreachable else None
+        self.sums = totals.of(to_codes(domains))
+        self._unreachable_sums = totals.numbers_of(to_codes(unreachable)) if unreachable else None
 
     @property
     def modes(self) -> list[int]:
-        """Number of nodes by their currently known mode."""
+        """Node counts by connectivity mode."""
         counts = self.sums.by("mode")
         if self._unreachable_sums is not None:
-            for mode, hidden in enumerate(self._unreachable_sums.by("mode")):
-                counts[mode] -= hidden
-                counts[0] += hidden
+            for mode, unreachable_count in enumerate(self._unreachable_sums.by("mode")):
+                counts[mode] -= unreachable_count
+                counts[0] += unreachable_count
         return counts
 
     @property
     def healths(self) -> list[int]:
-        """Number of nodes by health. It is unknown whether a node that was OK, and is not heard, still is."""
+        """Node counts by health. A node that last reported OK but is now out of contact is counted as unknown."""
         counts, healthy = self.sums.by("health"), int(self.sums.total("healthy"))
         if self._unreachable_sums is not None:
             healthy -= int(self._unreachable_sums.total("healthy"))
@@ -139,14 +142,14 @@ class ScopeSums:
 
     @property
     def unknown_nodes(self) -> int:
-        """Number of nodes that were heard once and whose current mode is unknown."""
+        """The number of nodes that have connected before, but whose controller is currently unreachable."""
         if self._unreachable_sums is None:
             return 0
         return self._unreachable_sums.nodes - self._unreachable_sums.by("mode")[0]
 
     @property
     def releases(self) -> Counter[tuple[str, str, str]]:
-        """Number of nodes by the reported fields of `ReleaseState`, without nodes that report none of them."""
+        """Node counts by (version, config hash, policy version), excluding nodes that report none of these."""
         counts: Counter[tuple[str, str, str]] = Counter()
         for (versions, hashes, policy), count in self.sums.distributions["release"].items():
             counts[value_for(versions), value_for(hashes), policy] += count
@@ -154,7 +157,7 @@ class ScopeSums:
         return counts
 
     def drift(self) -> drift_pb2.DriftSums:
-        """Returns the drift of all nodes together, without the age of the oldest report."""
+        """Returns the aggregate drift. The caller fills in the age of the oldest report."""
         sums = self.sums
         states, severities = sums.by("drift_state"), sums.by("drift_severity")
         return drift_pb2.DriftSums(
@@ -173,74 +176,80 @@ class ScopeSums:
 #: thousand domains.
 MAX_VALUES = 32
 
-#: Summaries by domain, each with what it was made from.
+#: By domain: the cache key and the cached summary.
 SummaryCache = dict[str, tuple[tuple[object, ...], domain_pb2.DomainSummary]]
 
 
 @dataclass(frozen=True, slots=True)
 class DomainSummaries:
-    """The summaries for one answer."""
+    """Builds the domain summaries for one API response."""
 
-    columns: NodeColumns | Subset
+    columns: NodeColumns | NodeSubset
     oldest: OldestReports
     tree: DomainTree
     freshness: Freshness
-    #: Summaries of earlier answers. In a fleet of a thousand domains, only a few change between two reads.
+    #: Shared between requests, because only a few domains change between two reads.
     cache: SummaryCache
-    #: Number of open conflicts and of waiting messages by domain.
+    #: Open conflict counts and backlog message counts, by domain.
     conflicts: Mapping[str, int]
     waiting: Mapping[str, int]
-    #: For each cluster with members: its nodes and these.
-    clusters: Mapping[str, Subset] = field(default_factory=dict)
-    #: For each of them: the domains that it covers, also those of which no node is counted.
+    #: For each cluster that has members: the cluster's own nodes plus its members.
+    clusters: Mapping[str, NodeSubset] = field(default_factory=dict)
+    #: The domains that each cluster covers, including domains that contribute no nodes.
     cluster_domains: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def of(self, domain: str) -> domain_pb2.DomainSummary:
-        """Returns a summary without the time of the oldest report. It is the same object until a count changes."""
+        """Returns a domain's summary, without the oldest report time. The result is cached until a count changes."""
         subtree = self.tree.subtree(domain)
-        conflicts, waiting = (
-            sum(counts.get(each, 0) for each in subtree) if counts else 0
+        conflicts, backlog = (
+            sum(counts.get(subdomain, 0) for subdomain in subtree) if counts else 0
             for counts in (self.conflicts, self.waiting)
         )
         change_count = self.columns.totals.change_count_in(
             self.columns.values["domain"].existing_codes(subtree)
         )
-        # While these stay the same, the totals stay the same too.
+        # The summary depends only on these values.
         cache_key = (
             change_count,
             subtree,
             tuple(self.freshness.cut_off(subtree)),
             conflicts,
-            waiting,
+            backlog,
         )
         cached_key, summary = self.cache.get(domain, (None, None))
         if summary is None or cached_key != cache_key:
-            summary = _summary(self._scope(subtree))
+            summary = _build_summary(self._scope(subtree))
             summary.node_count = self._scope([domain]).sums.nodes
             summary.subtree_domain_count = len(subtree) - 1
-            summary.open_conflict_count, summary.backlog_message_count = conflicts, waiting
+            summary.open_conflict_count, summary.backlog_message_count = conflicts, backlog
             self.cache[domain] = (cache_key, summary)
         return summary
 
     def of_cluster(self, domain: str) -> domain_pb2.DomainSummary | None:
-        """Like `of`, with the members of a cluster. None if it has none."""
+        """Returns a cluster's summary including its members, or None if it has no members."""
         nodes = self.clusters.get(domain)
         if nodes is None:
             return None
-        summary, own = _summary(ScopeSums(nodes, nodes.domains(), self.freshness)), self.of(domain)
-        summary.node_count, summary.open_conflict_count = own.node_count, own.open_conflict_count
-        summary.subtree_domain_count = own.subtree_domain_count
+        summary, domain_summary = (
+            _build_summary(ScopeSums(nodes, nodes.domains(), self.freshness)),
+            self.of(domain),
+        )
+        summary.node_count, summary.open_conflict_count = (
+            domain_summary.node_count,
+            domain_summary.open_conflict_count,
+        )
+        summary.subtree_domain_count = domain_summary.subtree_domain_count
         return summary
 
     def drifting_share(self, domain: str) -> float:
-        """Returns the share of drifting nodes in a domain and below, from 0 to 1. It costs much less than a summary."""
+        """Returns the fraction of nodes in a subtree that are drifting. Much cheaper than building a summary."""
         codes = self.columns.values["domain"].existing_codes(self.tree.subtree(domain))
         sums = self.columns.totals.numbers_of(codes)
         return sums.by("drift_state")[drift_pb2.DRIFT_STATE_DRIFTING] / max(sums.nodes, 1)
 
     def is_filtered_out(self, domain: str) -> bool:
-        """Tells whether only some nodes are counted, and a domain has none of them."""
-        is_filtered = isinstance(self.columns, Subset)
+        """Returns whether a node filter is active and matches no node in the domain."""
+        is_filtered = isinstance(self.columns, NodeSubset)
         return is_filtered and not (self.of(domain).subtree_node_count or self.clusters.get(domain))
 
     def fill(self, resource: domain_pb2.Domain) -> None:
@@ -268,7 +277,7 @@ class DomainSummaries:
 
 
 def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> drift_pb2.ClusterState:
-    """Returns the release that the policies on a domain's path require of all nodes, and what most of them report."""
+    """Returns the release that a domain's policies require of all nodes, and the most commonly reported release."""
     cluster = drift_pb2.ClusterState()
     desired = merge_untagged_policies(policies).desired
     labels = [policy_at.spec.version for policy_at in policies if not policy_at.spec.tags]
@@ -282,19 +291,21 @@ def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> dri
         cluster.desired.CopyFrom(release)
     releases = scope.releases
     if releases:
-        # Of equally frequent releases, take the one that sorts last, so that all controllers choose the same.
-        version, config, policy = max(releases, key=lambda each: (releases[each], each))
+        # Break ties by sort order, so that all controllers choose the same release.
+        version, config, policy = max(
+            releases, key=lambda candidate: (releases[candidate], candidate)
+        )
         actual = drift_pb2.ReleaseState(version=version, config_hash=config, policy_version=policy)
         cluster.actual.CopyFrom(actual)
     return cluster
 
 
-def _summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
+def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     sums = scope.sums
     summary = domain_pb2.DomainSummary(
         subtree_node_count=sums.nodes,
         drift=scope.drift(),
-        compliance=_compliance(sums),
+        compliance=_sum_compliance(sums),
         pending_update_count=int(sum(map(sums.total, UPDATES))),
         unknown_node_count=scope.unknown_nodes,
         unconfirmed_node_count=int(sums.total("unconfirmed")),
@@ -330,7 +341,7 @@ def _summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     return summary
 
 
-def _compliance(sums: Sums) -> drift_pb2.ComplianceSums:
+def _sum_compliance(sums: NodeSums) -> drift_pb2.ComplianceSums:
     states, rules = sums.by("compliance"), sums.total("rules")
     return drift_pb2.ComplianceSums(
         compliant_node_count=states[drift_pb2.COMPLIANCE_STATE_COMPLIANT],
@@ -344,7 +355,7 @@ def _compliance(sums: Sums) -> drift_pb2.ComplianceSums:
 def _fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any, int]) -> None:
     """Fills in the most frequent values. Empty values are not counted."""
     non_empty = {str(value): count for value, count in counts.items() if value and count > 0}
-    most_frequent = nsmallest(MAX_VALUES, non_empty.items(), key=lambda each: (-each[1], each[0]))
+    most_frequent = nsmallest(MAX_VALUES, non_empty.items(), key=lambda item: (-item[1], item[0]))
     for value, count in most_frequent:
         distribution.values.add(value=value, node_count=count)
     distribution.other_node_count = sum(non_empty.values()) - sum(

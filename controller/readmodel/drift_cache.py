@@ -1,7 +1,12 @@
-"""Caches drift comparisons, so that equal nodes are compared only once.
+"""Caches drift comparisons, so that equivalent nodes are compared only once.
 
-A comparison depends on some of the node's own facts, kept as a digest, and on facts of its domain. The comparison
-itself is made in `controller/fleet/twin/drift.py`.
+Invariant: nodes with the same cache key have the same drift. The key consists of a digest of the domain's policies and
+releases, a digest of the relevant node records, and the node's tags that policies select on.
+
+For example, if 10,000 nodes differ only in running version 1.0 or 2.0, a policy change costs two comparisons. Nodes
+whose drift depends on the time or on measurements are never cached.
+
+This design is specific to Souverix. The comparison itself is in `controller/fleet/twin/drift.py`.
 """
 
 from __future__ import annotations
@@ -50,36 +55,36 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, node_pb2
 
-#: The fields that can be unknown in a drift, in the order of the bits of `Comparison.drift_unknown`.
-#: `COMPONENTS_FIELD` stands for all component fields.
+#: The fields whose drift can be unknown, in the bit order of `DriftComparison.drift_unknown`. `COMPONENTS_FIELD`
+#: represents all component fields.
 UNKNOWN_FIELDS = (COMPONENTS_FIELD, POLICY_FIELD, MEASURED_FIELD)
 
-#: What decides which content a version has, by collection.
+#: By collection, the aspects that determine which content a version resolves to.
 _RELEASE_ASPECTS: dict[str, tuple[Aspect, ...]] = {
     "artifacts": (EXISTENCE, ARTIFACT, ARTIFACT_VERDICT),
     "releases": (RELEASE_CLAIM,),
 }
 
-#: Cached comparisons: enough for all combinations of releases, declarations and policies. Each takes about 400 bytes.
+#: Cache capacity, sized for all combinations of releases, overrides and policies. An entry takes about 400 bytes.
 MAX_CACHED_COMPARISONS = 32_768
 
-#: Length of a digest. NumPy removes zero bytes at the end of byte strings, so the last byte is never zero.
+#: Digest length. The last byte is always nonzero, because NumPy strips trailing zero bytes from byte strings.
 DIGEST_BYTES = 16
 _END = b"\1"
 
-#: Inputs of a node that cannot share a comparison, because its drift depends on the time or on measured values.
+#: Input digest for a node whose drift depends on the time or on measurements, and so cannot be cached.
 UNSHARED = b""
 
 
-class Comparison(NamedTuple):
+class DriftComparison(NamedTuple):
     """The result of a comparison, valid for all nodes with the same inputs."""
 
     target_versions: ByComponent = ()
     #: From `AssignedNode.standings`.
     standings: bytes = b""
-    #: The guard withholds a component.
+    #: True if the version guard is withholding a component.
     is_guarded: bool = False
-    #: The constraints in force, serialized.
+    #: The effective constraints, serialized.
     constraints: bytes = b""
     governing_policy: str = ""
     drift_state: int = 0
@@ -91,48 +96,50 @@ class Comparison(NamedTuple):
     drift_kinds: tuple[str, ...] = ()
     #: One bit for each of `UNKNOWN_FIELDS`.
     drift_unknown: int = 0
-    #: These two are the fields of `Onset`.
+    #: The next two fields describe when the drift started.
     drift_policies_ms: int = NEVER
     drifts_from_own: bool = False
     has_limits: bool = False
-    #: These four are fields of `Compliance`.
+    #: The next four fields describe policy compliance.
     compliance: int = 0
     applying_policies: tuple[str, ...] = ()
     rules: int = 0
     violations: int = 0
-    #: These three are the fields of `PendingUpdates`.
+    #: The next three fields count pending updates.
     version_updates: int = 0
     config_updates: int = 0
     policy_updates: int = 0
 
 
 class DomainInputs(NamedTuple):
-    """The facts that the nodes of a domain share, as digests. Empty if there are none."""
+    """Digests of the drift inputs that all nodes in a domain share. A digest is empty if there is no such input."""
 
     #: All policies and releases from the root down to the domain.
     policies: bytes = b""
     #: The timestamp caps of the domain.
     timestamp_caps: bytes = b""
-    #: An admission policy is enforced. Then the result also depends on the time and on verdicts about artifacts, so no
-    #: comparison is shared.
+    #: True if an admission policy is enforced. Drift then also depends on the time and on artifact verdicts, so
+    #: comparisons are not cached.
     has_supply_policy: bool = False
 
     def differs_in_policies(self, other: DomainInputs) -> bool:
-        """Returns whether a new comparison is enough after a change from `other`, without reading the node again."""
+        """Returns whether only the policies differ from `other`, so that nodes can be compared without a full read."""
         return not self.has_supply_policy and self._replace(policies=other.policies) == other
 
 
-class Basis(NamedTuple):
-    """What a row was computed from, besides the node's own facts."""
+class RowInputs(NamedTuple):
+    """The inputs from which a row's drift comparison was computed."""
 
     domain_inputs: DomainInputs = DomainInputs()
-    #: Digest of the node's own facts that the comparison uses. `UNSHARED` if the node cannot share a comparison.
+    #: Digest of the node records that the comparison uses, or `UNSHARED` if the comparison cannot be cached.
     inputs: bytes = UNSHARED
 
 
-def inputs_of(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> bytes:
-    """Returns the digest of the node's facts that its drift is computed from. Tags are not included, because only those
-    that policies name have an effect. `assigned` is called only if the node has an assignment, or is to get one.
+def digest_node_inputs(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> bytes:
+    """Returns a digest of the node records that determine its drift.
+
+    Tags are excluded, because only the tags that policies select on matter. `assigned` is only called if the node has
+    an assignment or is expecting one.
     """
     if bodies.get(DRIFT_WAIVER) is not None:
         return UNSHARED
@@ -151,7 +158,7 @@ def inputs_of(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> bytes:
 def _assignment_inputs(
     node: AssignedNode, placement: facts_pb2.Placement | None
 ) -> Iterator[bytes]:
-    # A pinned revision may have left the history. Its tags are then not among those of the cache key.
+    # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
     yield bytes([record.is_in_transit(node.record, placement), *is_selected])
     yield record.inputs_of(node.record)
@@ -161,27 +168,29 @@ def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Ite
     flags = (actual.stores_documents, actual.HasField("applications"))
     yield repr((actual.policy, actual.policy_version, flags)).encode()
     yield actual.applications.SerializeToString()
-    for each in actual.components:
+    for component in actual.components:
         values = (
-            *to_installed_component(each),
-            *(each.config_hash, each.HasField("configuration")),
-            *(each.updater, each.is_application, each.is_unmanaged),
-            *(each.version_was_declared, each.configuration_was_declared),
-            describe_file_drift(each.files, spec.labels)[0] if each.HasField("files") else None,
-            # The guard orders versions such as Git hashes by the node's updates.
-            sorted({(update.previous_version, update.version) for update in each.updates}),
+            *to_installed_component(component),
+            *(component.config_hash, component.HasField("configuration")),
+            *(component.updater, component.is_application, component.is_unmanaged),
+            *(component.version_was_declared, component.configuration_was_declared),
+            describe_file_drift(component.files, spec.labels)[0]
+            if component.HasField("files")
+            else None,
+            # The version guard uses the node's update history to order versions such as Git hashes.
+            sorted({(update.previous_version, update.version) for update in component.updates}),
         )
         yield repr(values).encode()
-        yield each.configuration.SerializeToString(deterministic=True)
-        if each.verification.pinned:  # Plans group nodes by this digest too.
+        yield component.configuration.SerializeToString(deterministic=True)
+        if component.verification.pinned:  # Plans group nodes by this digest too.
             yield b"pinned"
 
 
-def comparison_of(drift: NodeDrift) -> Comparison:
-    """Returns the part of a node's drift that is kept."""
+def summarize_drift(drift: NodeDrift) -> DriftComparison:
+    """Extracts the part of a node's drift that the read model stores."""
     onset = find_drift_onset(drift)
     unknown = {name.partition(".")[0] for name in drift.unknown}
-    return Comparison(
+    return DriftComparison(
         drift.target_versions,
         drift.node.standings(),
         bool(drift.guarded),
@@ -193,7 +202,7 @@ def comparison_of(drift: NodeDrift) -> Comparison:
         len(drift.objects),
         len(drift.objects) - len(drift.assigned_objects),
         len(drift.waived),
-        tuple(sorted({each.kind for each in drift.objects})),
+        tuple(sorted({drift_object.kind for drift_object in drift.objects})),
         sum(1 << bit for bit, name in enumerate(UNKNOWN_FIELDS) if name in unknown),
         NEVER if onset.policies_ms is None else onset.policies_ms,
         onset.is_own,
@@ -208,21 +217,21 @@ class DriftCacheKey(NamedTuple):
 
     policies: bytes
     inputs: bytes
-    #: The node's tags that are named by a policy.
+    #: The node's tags that at least one policy selects on.
     tags: tuple[str, ...]
 
 
-class Comparisons:
+class ComparisonCache:
     """Cached comparisons by key."""
 
     def __init__(self) -> None:
-        self._by_key: dict[DriftCacheKey, Comparison] = {}
+        self._by_key: dict[DriftCacheKey, DriftComparison] = {}
 
-    def get(self, cache_key: DriftCacheKey) -> Comparison | None:
+    def get(self, cache_key: DriftCacheKey) -> DriftComparison | None:
         """Returns the cached comparison, or None."""
         return self._by_key.get(cache_key)
 
-    def put(self, cache_key: DriftCacheKey, comparison: Comparison) -> None:
+    def put(self, cache_key: DriftCacheKey, comparison: DriftComparison) -> None:
         """Caches a comparison, unless it is valid for one node only."""
         if cache_key.inputs == UNSHARED:
             return
@@ -232,19 +241,19 @@ class Comparisons:
 
 
 class DomainInputsCache:
-    """The `DomainInputs` of each domain, cached until one of them changes."""
+    """Caches the `DomainInputs` of each domain."""
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
         self._by_domain: dict[str, DomainInputs] = {}
-        #: By digest of all policies down to a domain: the tags they name.
+        #: The tags that a domain's policies select on, keyed by the digest of those policies.
         self._tags: dict[bytes, frozenset[str]] = {b"": frozenset()}
-        #: By domain: the digest of its own artifacts.
+        #: The digest of each domain's own artifacts and releases.
         self._releases: dict[str, bytes] = {}
         self._timestamp_caps: dict[str, bytes] | None = None
 
     def forget(self) -> None:
-        """Clears the cache, because a policy, an artifact, a timestamp cap or the tree has changed."""
+        """Clears the cache. Call this when a policy, an artifact, a timestamp cap or the domain tree changes."""
         self._by_domain.clear()
         self._releases.clear()
         self._tags = {b"": frozenset()}
@@ -258,11 +267,15 @@ class DomainInputsCache:
             histories = histories_along(self._state, domain)
             parts = [self._policy_inputs(history) for history in histories]
             if releases := [*filter(None, map(self._releases_in, path))]:
-                # Of several artifacts of one version, a verified one is its release.
+                # Trust affects the result: if several artifacts have the same version, a verified artifact is
+                # preferred.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
             policies = _digest(parts) if parts else b""
             self._tags[policies] = frozenset(
-                tag for history in histories for each in history.revisions for tag in each.spec.tags
+                tag
+                for history in histories
+                for revision in history.revisions
+                for tag in revision.spec.tags
             )
             if self._timestamp_caps is None:
                 self._timestamp_caps = self._read_timestamp_caps()
@@ -277,26 +290,29 @@ class DomainInputsCache:
         return domain_inputs
 
     def tags_of(self, domain: str) -> frozenset[str]:
-        """Returns the tags that the policies on a domain's path select by."""
+        """Returns the tags that the domain's own and inherited policies select on."""
         return self._tags[self.of(domain).policies]
 
     def cache_key(
         self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]
     ) -> DriftCacheKey:
-        """Returns the key for a node's comparison, from its domain's inputs, its own, and its sorted tags."""
+        """Builds a node's cache key from the domain inputs, the node's input digest and its sorted tags."""
         policy_tags = self._tags[domain_inputs.policies]
         relevant_tags = tuple(tag for tag in tags if tag in policy_tags) if policy_tags else ()
         return DriftCacheKey(domain_inputs.policies, inputs, relevant_tags)
 
     def _policy_inputs(self, history: PolicyHistory) -> bytes:
-        """Identifies a policy as one domain sees it. Approvals and aborts can differ between domains."""
+        """Serializes a policy's state in one domain, for hashing. Approvals and aborts can differ between domains."""
         key = Key(history.owner, history.subject, POLICY)
         write = self._state.winner(key)
         values = (
             history.name,
             write and (write.dot, self._state.effective_stamp(key, write)),
             *map(id_of, (history.current, history.stable, history.baseline)),
-            [(each.id, each.is_aborted, each.time_ms) for each in history.revisions],
+            [
+                (revision.id, revision.is_aborted, revision.time_ms)
+                for revision in history.revisions
+            ],
             # `AssignedNode.undelivered` reads this setting.
             history.baseline and effective_drift_correction(self._state, history.domain),
         )

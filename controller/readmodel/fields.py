@@ -14,7 +14,7 @@ from controller.readmodel.column_types import Field, FieldType
 from controller.readmodel.node_summary import BACKLOG, COLUMNS
 from controller.readmodel.snapshot import NO_COMPLIANCE_SCORE, NOT_COUNTED
 
-#: Fields that are no part of `NodeSummary`: the id, and what `Snapshot` computes.
+#: Fields that are not in `NodeSummary`: the node ID and the values that `Snapshot` computes.
 _COMPUTED: Final = (
     Field("trust.trust_score", "trust", column="trust", empty=NO_SCORE),
     Field("id", compared_as=FieldType.ID, column="id"),
@@ -56,15 +56,19 @@ FIELD_NAMES: Final = ", ".join(
 )
 
 
-def field_of(path: tuple[str, ...]) -> tuple[Field, str] | None:
-    """Returns the field that a path names, and the key within it (for labels). None if there is none."""
+def resolve_field(path: tuple[str, ...]) -> tuple[Field, str] | None:
+    """Resolves a path to a field and, for labels, the label key. Returns None if there is no such field."""
     name = ".".join(path)
     declared_field = BY_NAME.get(name)
     if declared_field is not None:
         return declared_field, ""
-    first = BY_NAME.get(path[0])
-    if first is not None and first.per_component and first.type is not FieldType.TAGS:
-        return replace(first, component=".".join(path[1:])), ""
+    root_field = BY_NAME.get(path[0])
+    if (
+        root_field is not None
+        and root_field.per_component
+        and root_field.type is not FieldType.TAGS
+    ):
+        return replace(root_field, component=".".join(path[1:])), ""
     for size in (1, 2):
         declared_field = BY_NAME.get(".".join(path[:size]))
         if (

@@ -1,7 +1,7 @@
-"""Compiles the text of a filter into one condition over the columns.
+"""Compiles a filter expression into a predicate over the node columns.
 
-An unset field has the empty value of its type. Missing times, durations, optional numbers and labels match no
-comparison except `!=`, which is always the opposite of `=`.
+An unset field has the zero value of its type. Missing timestamps, durations, optional numbers and labels match no
+comparison except `!=`, which is always the negation of `=`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy.typing as npt
 from controller.fleet.facts import state_of
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED, CachedPredicate, Rows
-from controller.readmodel.fields import BY_NAME, FIELD_NAMES, field_of
+from controller.readmodel.fields import BY_NAME, FIELD_NAMES, resolve_field
 from controller.readmodel.filter_syntax import (
     ORDERINGS,
     Comparison,
@@ -26,16 +26,16 @@ from controller.readmodel.filter_syntax import (
     Disjunction,
     Expression,
     Negation,
-    Test,
-    duration_of,
+    ValuePredicate,
+    filter_error,
+    parse_duration,
     parse_filter,
-    refused,
-    text_test,
-    time_of,
-    version_test,
+    parse_time,
+    text_predicate,
+    version_predicate,
 )
 from controller.readmodel.ids import IdIndex
-from controller.readmodel.node_summary import hash_of
+from controller.readmodel.node_summary import hash_text
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
@@ -44,7 +44,7 @@ from souverix.formatting import enum_prefix
 Mask = npt.NDArray[np.bool_]
 
 
-#: Returns which of some rows match.
+#: A compiled filter. Returns a mask of the given rows that match.
 Filter = Callable[[Snapshot, Rows], Mask]
 
 
@@ -77,11 +77,11 @@ def none_of(part: Filter) -> Filter:
 
 
 def with_text(column: str, text: str) -> Filter:
-    """Matches rows with exactly this text."""
+    """Matches rows in which an interned column equals `text`."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         code = snapshot.columns.values[column].existing_code(text)
-        # Codes are never negative, so a text that no node has matches nothing.
+        # Codes are never negative, so a string that is not interned matches no row.
         mask: Mask = snapshot.column(column, rows) == (-1 if code is None else code)
         return mask
 
@@ -91,24 +91,24 @@ def with_text(column: str, text: str) -> Filter:
 _EQUALITIES = ("=", "!=", ":")
 _ANY = "*"
 
-#: Sorts after every character that an id can contain.
+#: Sorts after every character that is valid in an ID.
 _AFTER_ALL_IDS = "\x7f"
 
 
-def condition_of(comparison: Comparison) -> Filter:
-    """Returns the condition for a comparison. Raises `InvalidWrite` with position, expectation and fields."""
-    resolved = field_of(comparison.path)
+def compile_comparison(comparison: Comparison) -> Filter:
+    """Compiles a single comparison. Raises `InvalidWrite` if its field, operator or value is invalid."""
+    resolved = resolve_field(comparison.path)
     if resolved is None:
-        raise refused(
+        raise filter_error(
             comparison.position,
-            f"{'.'.join(comparison.path)[:80]!r} is not a field; the fields are {FIELD_NAMES}",
+            f"unknown field {'.'.join(comparison.path)[:80]!r}; valid fields are {FIELD_NAMES}",
         )
     field, key = resolved
     if comparison.operator == ":" and comparison.value == _ANY and not comparison.quoted:
         return _has_value(field, key)
     if not comparison.operator:
         if field.type is not FieldType.FLAG:
-            raise refused(
+            raise filter_error(
                 comparison.value_position,
                 f'expected =, !=, <, <=, >, >= or ":" after {".".join(comparison.path)}, which is {field.type.value}',
             )
@@ -119,60 +119,60 @@ def condition_of(comparison: Comparison) -> Filter:
 
 
 def _has_value(field: Field, key: str) -> Filter:
-    """Returns the condition that a value is present: the comparison with `:*`."""
+    """Compiles the presence test `field:*`."""
     if key:
-        return _of_values(field, lambda labels: any(name == key for name, _ in labels))
+        return _match_interned(field, lambda labels: any(name == key for name, _ in labels))
     if field.type in (FieldType.ID, FieldType.SEARCH):
         return all_of(())
     if field.column in INTERNED:
-        return _of_values(field, bool)
+        return _match_interned(field, bool)
     missing = NEVER if field.type in (FieldType.TIME, FieldType.DURATION) else field.empty
     return lambda snapshot, rows: snapshot.column(field.column, rows) != missing
 
 
-def _only_equality(comparison: Comparison, field_type: FieldType, *allowed: str) -> None:
+def _require_operator(comparison: Comparison, field_type: FieldType, *allowed: str) -> None:
     if comparison.operator not in allowed:
-        raise refused(
+        raise filter_error(
             comparison.position,
-            f"{'.'.join(comparison.path)} is {field_type.value}: "
-            f"it is compared by {', '.join(allowed)}, not by {comparison.operator}",
+            f"operator {comparison.operator} is not supported for {'.'.join(comparison.path)}, which "
+            f"is {field_type.value} (supported: {', '.join(allowed)})",
         )
 
 
-def _wrong_value(comparison: Comparison, expected: str) -> InvalidWrite:
-    return refused(
+def _value_error(comparison: Comparison, expected: str) -> InvalidWrite:
+    return filter_error(
         comparison.value_position,
-        f"expected {expected} after {comparison.operator}, not {comparison.value[:80]!r}",
+        f"expected {expected} after {comparison.operator}, got {comparison.value[:80]!r}",
     )
 
 
 # Numeric columns.
 
 
-def _enum(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _bind_enum(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     names = {value.name: value.number for value in field.descriptor.enum_type.values}
     prefix = enum_prefix(field.descriptor.enum_type)
     word = comparison.value.upper()
     number = names.get(word, names.get(prefix + word))
     if number is None:
         valid_names = ", ".join(name.removeprefix(prefix) for name in names)
-        raise _wrong_value(comparison, f"one of {valid_names}")
-    return _compared(field.column, comparator, number)
+        raise _value_error(comparison, f"one of {valid_names}")
+    return _compare_column(field.column, comparator, number)
 
 
-def _hashed(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    _only_equality(comparison, field.type, *_EQUALITIES)
+def _bind_hashed(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    _require_operator(comparison, field.type, *_EQUALITIES)
     if "*" in comparison.value:
-        raise _wrong_value(comparison, "the whole text, without wildcards")
-    return _compared(field.column, comparator, hash_of(comparison.value))
+        raise _value_error(comparison, "an exact value without wildcards")
+    return _compare_column(field.column, comparator, hash_text(comparison.value))
 
 
-def _number(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _bind_number(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     try:
         number = float(comparison.value)
     except ValueError as error:
-        raise _wrong_value(comparison, "a number") from error
-    matches = _compared(field.column, comparator, number)
+        raise _value_error(comparison, "a number") from error
+    matches = _compare_column(field.column, comparator, number)
     if not field.empty:
         return matches
     is_set = _has_value(field, "")
@@ -182,43 +182,43 @@ def _number(field: Field, _: str, comparison: Comparison, comparator: str) -> Fi
     return all_of([matches, is_set])
 
 
-def _flag(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    _only_equality(comparison, field.type, *_EQUALITIES)
+def _bind_flag(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    _require_operator(comparison, field.type, *_EQUALITIES)
     word = comparison.value.lower()
     if word not in ("true", "false"):
-        raise _wrong_value(comparison, "true or false")
+        raise _value_error(comparison, "true or false")
     if word == "true":
         return lambda snapshot, rows: snapshot.column(field.column, rows).copy()
     return lambda snapshot, rows: ~snapshot.column(field.column, rows)
 
 
-def _compared(column: str, comparator: str, number: float) -> Filter:
+def _compare_column(column: str, comparator: str, number: float) -> Filter:
     compare: Callable[[Any, Any], Mask] = ORDERINGS.get(comparator, operator.eq)
     return lambda snapshot, rows: compare(snapshot.column(column, rows), number)
 
 
-def _time(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    parsed = time_of(comparison.value)
+def _bind_time(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    parsed = parse_time(comparison.value)
     if parsed is None:
-        raise _wrong_value(comparison, "a time such as 2026-02-27T03:45:00Z")
-    limit, between = parsed
-    return _of_milliseconds(field.column, comparator, limit, between=between)
+        raise _value_error(comparison, "a timestamp such as 2026-02-27T03:45:00Z")
+    limit, has_fraction = parsed
+    return _compare_milliseconds(field.column, comparator, limit, between=has_fraction)
 
 
-def _duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    milliseconds = duration_of(comparison.value)
+def _bind_duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    milliseconds = parse_duration(comparison.value)
     if milliseconds is None:
-        raise _wrong_value(comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
+        raise _value_error(comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
     if milliseconds >= 2**62:
-        raise _wrong_value(comparison, "a duration of less than a hundred million years")
+        raise _value_error(comparison, "a duration of less than a hundred million years")
     limit = int(milliseconds)
     if field.column == "stale_ms":
-        return _of_age(comparator, limit, between=milliseconds > limit)
-    return _of_milliseconds(field.column, comparator, limit, between=milliseconds > limit)
+        return _compare_age(comparator, limit, between=milliseconds > limit)
+    return _compare_milliseconds(field.column, comparator, limit, between=milliseconds > limit)
 
 
-def _of_milliseconds(column: str, comparator: str, limit: int, *, between: bool) -> Filter:
-    """Compares whole milliseconds. `between`: the limit is between this millisecond and the next."""
+def _compare_milliseconds(column: str, comparator: str, limit: int, *, between: bool) -> Filter:
+    """Compiles a comparison on a millisecond column. `has_fraction` means that `limit` was rounded down."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         values = snapshot.column(column, rows)
@@ -239,14 +239,14 @@ def _of_milliseconds(column: str, comparator: str, limit: int, *, between: bool)
     return evaluate
 
 
-def _of_age(comparator: str, limit: int, *, between: bool) -> Filter:
-    """Like `_of_milliseconds` for the age of reports. It compares the stored times, so no ages are computed."""
+def _compare_age(comparator: str, limit: int, *, between: bool) -> Filter:
+    """Like `_compare_milliseconds`, but for report age. Compares the stored timestamps to avoid computing ages."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         report = snapshot.column("unchanged_until_ms", rows)
 
         def is_older(milliseconds: int) -> Mask:
-            # Ages are never negative: a time in the future counts as the present.
+            # Ages are never negative: a future timestamp has age zero.
             older: Mask = (
                 report < snapshot.now_ms - milliseconds if milliseconds >= 0 else report != NEVER
             )
@@ -272,35 +272,35 @@ def _of_age(comparator: str, limit: int, *, between: bool) -> Filter:
 # Interned columns. The condition is evaluated once for each distinct value, and looked up for each row.
 
 
-def _text(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _bind_text(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     if field.part is None and comparator not in ORDERINGS and "*" not in comparison.value:
         return with_text(field.column, comparison.value)
-    return _of_values(field, text_test(comparison.value, comparator))
+    return _match_interned(field, text_predicate(comparison.value, comparator))
 
 
-def _version(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    test = version_test(comparison.value, comparator)
+def _bind_version(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    test = version_predicate(comparison.value, comparator)
     if test is None:
-        raise _wrong_value(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
-    return _of_values(field, test)
+        raise _value_error(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
+    return _match_interned(field, test)
 
 
-def _tags(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
-    _only_equality(comparison, field.type, ":")
-    test = text_test(comparison.value, "=")
-    return _of_values(field, lambda tags: any(map(test, tags)))
+def _bind_tags(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
+    _require_operator(comparison, field.type, ":")
+    test = text_predicate(comparison.value, "=")
+    return _match_interned(field, lambda tags: any(map(test, tags)))
 
 
-def _labels(field: Field, key: str, comparison: Comparison, comparator: str) -> Filter:
+def _bind_labels(field: Field, key: str, comparison: Comparison, comparator: str) -> Filter:
     if not key:
-        _only_equality(comparison, field.type, ":")
-        names = text_test(comparison.value, "=")
-        return _of_values(field, lambda labels: any(names(name) for name, _ in labels))
-    test = text_test(comparison.value, comparator)
-    return _of_values(field, lambda labels: any(n == key and test(v) for n, v in labels))
+        _require_operator(comparison, field.type, ":")
+        matches_name = text_predicate(comparison.value, "=")
+        return _match_interned(field, lambda labels: any(matches_name(name) for name, _ in labels))
+    test = text_predicate(comparison.value, comparator)
+    return _match_interned(field, lambda labels: any(n == key and test(v) for n, v in labels))
 
 
-def _of_values(field: Field, test: Test) -> Filter:
+def _match_interned(field: Field, test: ValuePredicate) -> Filter:
     predicate = CachedPredicate[Any](lambda value: test(field.value_in(value)))
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
@@ -312,21 +312,23 @@ def _of_values(field: Field, test: Test) -> Filter:
     return evaluate
 
 
-# Ids. All of them are distinct.
+# Node IDs, which are unique and therefore not interned.
 
 
-def _id(_: Field, __: str, comparison: Comparison, comparator: str) -> Filter:
+def _bind_id(_: Field, __: str, comparison: Comparison, comparator: str) -> Filter:
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         ids = snapshot.columns.ids
         mask = np.zeros(len(ids), np.bool_)
-        mask[_rows_of_ids(ids, comparator, comparison.value)] = True
+        mask[_find_rows_by_id(ids, comparator, comparison.value)] = True
         return mask if isinstance(rows, slice) and rows == ALL_ROWS else mask[rows]
 
     return evaluate
 
 
-def _rows_of_ids(ids: IdIndex, comparator: str, value: str) -> npt.NDArray[np.int32] | list[int]:
-    """Returns the rows whose id compares with a value, or matches it as a pattern."""
+def _find_rows_by_id(
+    ids: IdIndex, comparator: str, value: str
+) -> npt.NDArray[np.int32] | list[int]:
+    """Returns the rows whose ID satisfies the comparison. Equality supports wildcards."""
     match comparator:
         case "<":
             return ids.order()[: ids.position_of(value)]
@@ -337,14 +339,15 @@ def _rows_of_ids(ids: IdIndex, comparator: str, value: str) -> npt.NDArray[np.in
         case ">=":
             return ids.order()[ids.position_of(value) :]
     if "*" in value:
-        return _like(ids, value)
+        return _match_id_pattern(ids, value)
     row = ids.row_of(value)
     return [row] if row is not None else []
 
 
-def _like(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
-    """Returns the rows whose id matches a pattern with wildcards. It checks only ids with the same beginning as the
-    pattern. They are next to each other in the order.
+def _match_id_pattern(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
+    """Returns the rows whose ID matches a wildcard pattern.
+
+    Only IDs that start with the pattern's literal prefix are checked. They form a contiguous range in sorted order.
     """
     first, *middle, last = pattern.encode().split(b"*")
     prefix = pattern.partition("*")[0]
@@ -353,23 +356,25 @@ def _like(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
         candidates = ids.column(rows.astype(np.int64))
         mask = np.strings.endswith(candidates, last)
         positions = np.full(len(candidates), len(first))
-        for piece in middle:
-            index = np.strings.find(candidates, piece, positions)
+        for segment in middle:
+            index = np.strings.find(candidates, segment, positions)
             mask &= index >= 0
-            positions = np.maximum(index, 0) + len(piece)
+            positions = np.maximum(index, 0) + len(segment)
         rows = rows[mask & (np.strings.str_len(candidates) - len(last) >= positions)]
     return rows
 
 
-def _search(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
-    _only_equality(comparison, field.type, ":")
+def _bind_search(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
+    _require_operator(comparison, field.type, ":")
     pattern = f"*{comparison.value.casefold()}*"
-    test = text_test(pattern, "=")
+    test = text_predicate(pattern, "=")
     return any_of(
         [
-            _id(field, "", replace(comparison, value=pattern), "="),
-            _of_values(BY_NAME["tags"], lambda tags: any(test(tag.casefold()) for tag in tags)),
-            _of_values(
+            _bind_id(field, "", replace(comparison, value=pattern), "="),
+            _match_interned(
+                BY_NAME["tags"], lambda tags: any(test(tag.casefold()) for tag in tags)
+            ),
+            _match_interned(
                 BY_NAME["labels"],
                 lambda labels: any(test("=".join(label).casefold()) for label in labels),
             ),
@@ -378,59 +383,69 @@ def _search(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
 
 
 _BINDERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
-    FieldType.ID: _id,
-    FieldType.TEXT: _text,
-    FieldType.VERSION: _version,
-    FieldType.ENUM: _enum,
-    FieldType.HASHED: _hashed,
-    FieldType.NUMBER: _number,
-    FieldType.FLAG: _flag,
-    FieldType.TIME: _time,
-    FieldType.DURATION: _duration,
-    FieldType.TAGS: _tags,
-    FieldType.LABELS: _labels,
-    FieldType.SEARCH: _search,
+    FieldType.ID: _bind_id,
+    FieldType.TEXT: _bind_text,
+    FieldType.VERSION: _bind_version,
+    FieldType.ENUM: _bind_enum,
+    FieldType.HASHED: _bind_hashed,
+    FieldType.NUMBER: _bind_number,
+    FieldType.FLAG: _bind_flag,
+    FieldType.TIME: _bind_time,
+    FieldType.DURATION: _bind_duration,
+    FieldType.TAGS: _bind_tags,
+    FieldType.LABELS: _bind_labels,
+    FieldType.SEARCH: _bind_search,
 }
 
 
-#: Compiled filters that are cached, with their results for shared values. Clients often repeat the same filter. A
-#: result takes one byte for each distinct value.
+#: Number of compiled filters to cache, because clients often repeat a filter. Each comparison also caches one byte per
+#: distinct interned value.
 FILTER_CACHE_SIZE = 128
 
 
 @functools.lru_cache(FILTER_CACHE_SIZE)
 def compile_filter(text: str, *, for_change: bool = False) -> Filter:
-    """Compiles a filter. Raises `InvalidWrite` with the position, what was expected, and the known fields.
+    """Compiles a filter expression.
 
-    `for_change` makes `phase` mean the recorded phase. Otherwise a rollout would lose the nodes that it updates.
+    Set `for_change` if the filter selects nodes to modify. `phase` then refers to the recorded phase, so that nodes do
+    not drop out of a rollout while they are updating.
+
+    Raises:
+        InvalidWrite: If the filter is invalid. The message includes the position of the error.
     """
     return _bind(parse_filter(text), for_change)
 
 
 def rollout_filter(text: str, owner: str) -> Filter:
-    """Compiles a filter of a rollout of the domain `owner`. An empty one matches all. Raises `InvalidWrite`.
+    """Compiles the node filter of a rollout that belongs to domain `owner`. An empty filter matches all nodes.
 
-    A filter on the inventory matches no node whose domain keeps that from the owner: the counts would reveal it.
-    With the values taken as not set, `firmware != 2` would update all these nodes.
+    A filter on inventory fields never matches nodes whose inventory is restricted from `owner`, because the rollout's
+    counts would leak the values. Treating the values as unset would be unsafe: `firmware != 2` would match all of those
+    nodes.
+
+    Raises:
+        InvalidWrite: If the filter is invalid.
     """
 
     def is_shared(snapshot: Snapshot, rows: Rows) -> Mask:
         columns = snapshot.columns
         assert columns.facts is not None  # noqa: S101 whoever filters nodes has made the columns from facts
         state, domains = state_of(columns.facts), columns.values["domain"].values
-        shared = {d for d in domains if not restricting_domain(state, OBSERVATIONS, d, owner)}
-        return columns.in_domains(shared, rows)
+        unrestricted_domains = {
+            d for d in domains if not restricting_domain(state, OBSERVATIONS, d, owner)
+        }
+        return columns.in_domains(unrestricted_domains, rows)
 
     matches = compile_filter(text, for_change=True) if text else all_of(())
     return all_of([is_shared, matches]) if reads_inventory(text) else matches
 
 
 def reads_inventory(text: str) -> bool:
-    """Tells whether a filter names a field of the inventory. Raises `InvalidWrite`."""
+    """Returns whether a filter references an inventory field. Raises `InvalidWrite` on a syntax error."""
 
     def reads(expression: Expression) -> bool:
         if isinstance(expression, Comparison):
-            resolved = field_of(expression.path)
+            resolved = resolve_field(expression.path)
             return resolved is not None and resolved[0].path.startswith("inventory.")
         if isinstance(expression, Negation):
             return reads(expression.of)
@@ -442,15 +457,15 @@ def reads_inventory(text: str) -> bool:
 def _bind(expression: Expression, for_change: bool) -> Filter:
     match expression:
         case Comparison(path) if for_change and ".".join(path) in ("phase", "lifecycle.phase"):
-            return condition_of(replace(expression, path=("recorded_phase",)))
-        case Comparison(path) if for_change and _is_about_rollouts(path):
-            # A rollout would select its nodes by its own selection.
-            raise refused(
+            return compile_comparison(replace(expression, path=("recorded_phase",)))
+        case Comparison(path) if for_change and _is_pending_rollouts_field(path):
+            # The rollout's selection would depend on itself.
+            raise filter_error(
                 expression.position,
-                "pending_rollouts cannot select nodes for a change; select them by another field",
+                "pending_rollouts is only supported in queries and cannot select the targets of a change",
             )
         case Comparison():
-            return condition_of(expression)
+            return compile_comparison(expression)
         case Negation(of):
             return none_of(_bind(of, for_change))
         case Conjunction(parts):
@@ -459,6 +474,6 @@ def _bind(expression: Expression, for_change: bool) -> Filter:
             return any_of([_bind(part, for_change) for part in parts])
 
 
-def _is_about_rollouts(path: tuple[str, ...]) -> bool:
-    resolved = field_of(path)
+def _is_pending_rollouts_field(path: tuple[str, ...]) -> bool:
+    resolved = resolve_field(path)
     return resolved is not None and resolved[0].column == "pending_rollouts"

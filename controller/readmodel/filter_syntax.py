@@ -1,8 +1,8 @@
-"""The grammar of filters. Parses a text into a tree of comparisons; field names are not checked here.
+"""Parses a filter expression into a syntax tree. Field names are validated later, during compilation.
 
-The grammar is that of AIP-160 (google.aip.dev/160). `AND` or just a blank joins conditions. `OR` binds more tightly
-than `AND`. `NOT` and `-` negate, parentheses group, and `:` tests what a field contains. Functions and values without a
-field are not supported.
+The grammar follows AIP-160 (google.aip.dev/160). Conditions are joined by `AND` or whitespace. `OR` binds more tightly
+than `AND`. `NOT` and `-` negate, parentheses group, and `:` is the "has" operator. Functions and bare values are not
+supported.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from federation.errors import InvalidWrite
 from souverix.formatting import duration_ms
 from souverix.versions import Version, prerelease_key, read_version
 
-#: Longest filter: a page of text, far more than a user writes.
+#: Maximum filter length, far more than a hand-written filter needs.
 MAX_FILTER_BYTES: Final = 4096
 
-#: Comparisons in one filter. Each costs one pass over all nodes.
+#: Maximum number of comparisons per filter. Each comparison scans all nodes.
 MAX_COMPARISONS: Final = 64
 
-#: Nesting depth of parentheses and negations.
+#: Maximum nesting depth of parentheses and negations.
 MAX_DEPTH: Final = 32
 
-_BLANK = re.compile(r"\s*")
+_WHITESPACE = re.compile(r"\s*")
 _COMPARATOR = re.compile(r"<=|>=|!=|=|<|>|:")
 _FIELD = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PART = re.compile(r"[A-Za-z0-9_/-]+")
 _KEYWORD = re.compile(r"(?:AND|OR|NOT)(?![A-Za-z0-9_./-])")
-#: A value without quotes. It ends at a blank or a parenthesis, so times and versions need no quotes.
+#: An unquoted value. It extends to the next whitespace or parenthesis, so timestamps and versions need no quotes.
 _BARE = re.compile(r"""[^\s()"'<>=!]+""")
 _QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"|' + r"'((?:[^'\\]|\\.)*)'", re.DOTALL)
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
@@ -40,7 +40,7 @@ _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """One comparison. `position` and `value_position` are the positions of field and value in the text, from 1."""
+    """A comparison. `position` and `value_position` are the 1-based offsets of its field and value in the filter."""
 
     path: tuple[str, ...]
     #: One of `= != < <= > >= :`, or empty for a field without an operator.
@@ -76,22 +76,22 @@ Expression = Comparison | Negation | Conjunction | Disjunction
 
 
 def parse_filter(text: str) -> Expression:
-    """Parses a filter; an empty one matches everything. Raises `InvalidWrite` with position and expectation."""
+    """Parses a filter. An empty filter matches everything. Raises `InvalidWrite` if it is malformed or too large."""
     size = len(text.encode())
     if size > MAX_FILTER_BYTES:
         raise InvalidWrite(
-            f"filter is {size} bytes long; it may have {MAX_FILTER_BYTES}", field="filter"
+            f"filter is too long: {size} bytes (limit {MAX_FILTER_BYTES})", field="filter"
         )
     return _Parser(text).whole()
 
 
-def refused(position: int, message: str) -> InvalidWrite:
-    """Returns the error for a position in the filter."""
-    return InvalidWrite(f"filter, position {position}: {message}", field="filter")
+def filter_error(position: int, message: str) -> InvalidWrite:
+    """Builds an error that points to a 1-based position in the filter."""
+    return InvalidWrite(f"invalid filter at position {position}: {message}", field="filter")
 
 
 class _Parser:
-    """A recursive-descent parser for one text."""
+    """A recursive-descent parser for one filter expression."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -105,11 +105,11 @@ class _Parser:
             return Conjunction(())
         expression = self._expression()
         if self._offset < len(self._text):
-            raise self._expected("a field, AND, OR, or the end")
+            raise self._expected("a field, AND, OR, or end of input")
         return expression
 
     def _expression(self) -> Expression:
-        """Parses factors joined by AND or by blanks."""
+        """Parses factors joined by AND or whitespace."""
         parts = [self._factor()]
         while True:
             if self._keyword("AND"):
@@ -132,29 +132,31 @@ class _Parser:
         if negated or self._text.startswith("(", self._offset):
             self._depth += 1
             if self._depth > MAX_DEPTH:
-                raise refused(self._offset + 1, f"parentheses nest deeper than {MAX_DEPTH}")
+                raise filter_error(
+                    self._offset + 1, f"expression is nested too deeply (limit {MAX_DEPTH})"
+                )
             expression = self._term() if negated else self._group()
             self._depth -= 1
             return Negation(expression) if negated else expression
         return self._comparison()
 
     def _group(self) -> Expression:
-        opened = self._offset + 1
+        open_position = self._offset + 1
         self._offset += 1
         self._skip_blanks()
         expression = self._expression()
         if not self._accept(")"):
-            raise self._expected(f'")" for the "(" at position {opened}')
+            raise self._expected(f'")" to close the "(" at position {open_position}')
         return expression
 
     def _comparison(self) -> Expression:
         position = self._offset + 1
         self._comparisons += 1
         if self._comparisons > MAX_COMPARISONS:
-            raise refused(position, f"there are more than {MAX_COMPARISONS} comparisons")
+            raise filter_error(position, f"too many comparisons (limit {MAX_COMPARISONS})")
         for word in ("AND", "OR", "NOT"):
             if self._peek_keyword(word):
-                raise self._expected(f"a field, not {word}")
+                raise self._expected(f"a field before {word}")
         path = [self._take(_FIELD, "a field")]
         while self._text.startswith(".", self._offset):
             self._offset += 1
@@ -173,12 +175,12 @@ class _Parser:
         return Comparison(tuple(path), match[0], value, text is not None, position, value_position)
 
     def _quoted(self) -> str | None:
-        """Returns the quoted text at the current position, or None if there is none."""
+        """Consumes and unescapes a quoted string, or returns None if the next token is not quoted."""
         if self._offset >= len(self._text) or self._text[self._offset] not in "\"'":
             return None
         match = _QUOTED.match(self._text, self._offset)
         if match is None:
-            raise refused(self._offset + 1, "the quotation that begins here does not end")
+            raise filter_error(self._offset + 1, "unterminated quoted string")
         self._offset = match.end()
         return _ESCAPED.sub(r"\1", match[1] if match[1] is not None else match[2])
 
@@ -208,16 +210,16 @@ class _Parser:
         return True
 
     def _skip_blanks(self) -> None:
-        match = _BLANK.match(self._text, self._offset)
+        match = _WHITESPACE.match(self._text, self._offset)
         self._offset = match.end() if match is not None else self._offset
 
     def _expected(self, expectation: str) -> InvalidWrite:
         rest = self._text[self._offset : self._offset + 20]
-        context = f'"{rest}" stands there' if rest else "the filter ends there"
-        return refused(self._offset + 1, f"expected {expectation}; {context}")
+        context = f'got "{rest}"' if rest else "got end of input"
+        return filter_error(self._offset + 1, f"expected {expectation}, {context}")
 
 
-Test = Callable[[Any], bool]
+ValuePredicate = Callable[[Any], bool]
 
 ORDERINGS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "<": operator.lt,
@@ -226,7 +228,7 @@ ORDERINGS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     ">=": operator.ge,
 }
 
-#: Longest duration: every unit once, with more digits than a time needs.
+#: Maximum length of a duration string. Enough to use every unit with many digits.
 MAX_DURATION_LENGTH: Final = 64
 
 _TIME = re.compile(
@@ -234,9 +236,11 @@ _TIME = re.compile(
 )
 
 
-def time_of(text: str) -> tuple[int, bool] | None:
-    """Parses an RFC 3339 time. Returns None if it is invalid. Returns the milliseconds since the epoch, rounded down,
-    and whether the time has a smaller fraction.
+def parse_time(text: str) -> tuple[int, bool] | None:
+    """Parses an RFC 3339 timestamp.
+
+    Returns:
+        The milliseconds since the epoch and whether they were rounded down, or None if the timestamp is invalid.
     """
     match = _TIME.fullmatch(text)
     if match is None:
@@ -251,47 +255,51 @@ def time_of(text: str) -> tuple[int, bool] | None:
     return milliseconds, nanoseconds % 1_000_000 > 0
 
 
-def duration_of(text: str) -> float | None:
-    """Returns the milliseconds of a duration such as 1h30m, or None if it is invalid."""
+def parse_duration(text: str) -> float | None:
+    """Parses a duration such as 1h30m into milliseconds. Returns None if it is invalid."""
     return duration_ms(text) if len(text) <= MAX_DURATION_LENGTH else None
 
 
-def text_test(value: str, comparator: str) -> Test:
-    """Returns a test for texts. `*` matches any text, except with the operators `<`, `<=`, `>` and `>=`."""
+def text_predicate(value: str, comparator: str) -> ValuePredicate:
+    """Builds a string predicate. `*` is a wildcard, except with the operators `<`, `<=`, `>` and `>=`."""
     compare = ORDERINGS.get(comparator)
     if compare is not None:
         return lambda actual: bool(compare(actual, value))
     if "*" in value:
-        return _pattern_test(value.split("*"))
+        return _wildcard_predicate(value.split("*"))
     return lambda actual: bool(actual == value)
 
 
-def _pattern_test(pieces: list[str]) -> Test:
-    """Returns a test for texts that consist of these pieces with any text between them. It searches one piece after the
-    other, so many wildcards cost no more than one. A regular expression would try every way to divide the text.
-    """
-    first, *middle, last = pieces
+def _wildcard_predicate(segments: list[str]) -> ValuePredicate:
+    """Builds a wildcard matcher from the literal segments between the wildcards.
 
-    def fits(actual: str) -> bool:
+    Segments are matched from left to right, which avoids the backtracking of a regular expression.
+    """
+    first, *middle, last = segments
+
+    def matches(actual: str) -> bool:
         if not actual.startswith(first):
             return False
         position = len(first)
-        for piece in middle:
-            index = actual.find(piece, position)
+        for segment in middle:
+            index = actual.find(segment, position)
             if index < 0:
                 return False
-            position = index + len(piece)
+            position = index + len(segment)
         return actual.endswith(last) and position + len(last) <= len(actual)
 
-    return fits
+    return matches
 
 
-def version_test(text: str, comparator: str) -> Test | None:
-    """Returns a test for versions by SemVer precedence; None if the text is no version and needs an order."""
+def version_predicate(text: str, comparator: str) -> ValuePredicate | None:
+    """Builds a predicate that compares versions by SemVer precedence.
+
+    Returns None if `comparator` is an ordering operator and `text` is not a valid version.
+    """
     if "*" in text and comparator not in ORDERINGS:
-        test = text_test(text, "=")
+        test = text_predicate(text, "=")
 
-        def fits(actual: str) -> bool:
+        def matches_pattern(actual: str) -> bool:
             parsed = read_version(actual)
             return test(actual) or (
                 parsed is not None
@@ -299,7 +307,7 @@ def version_test(text: str, comparator: str) -> Test | None:
                 and test(actual.strip()[len(parsed.component) + 1 :])
             )
 
-        return fits
+        return matches_pattern
     operand = read_version(text)
     if operand is None:
         if comparator in ORDERINGS:
@@ -307,20 +315,20 @@ def version_test(text: str, comparator: str) -> Test | None:
         return lambda actual: bool(actual == text)
     compare = ORDERINGS.get(comparator)
 
-    def holds(actual: str) -> bool:
+    def matches_version(actual: str) -> bool:
         actual_version = read_version(actual)
-        if actual_version is None or not _comparable(actual_version, operand):
+        if actual_version is None or not _are_comparable(actual_version, operand):
             return False
         if compare is not None:
             return bool(compare(_precedence(actual_version), _precedence(operand)))
         same_build = not operand.build or operand.build == actual_version.build
         return same_build and _precedence(actual_version) == _precedence(operand)
 
-    return holds
+    return matches_version
 
 
-def _comparable(one: Version, other: Version) -> bool:
-    return not one.component or not other.component or one.component == other.component
+def _are_comparable(left: Version, right: Version) -> bool:
+    return not left.component or not right.component or left.component == right.component
 
 
 def _precedence(version: Version) -> Any:

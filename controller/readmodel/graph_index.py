@@ -1,4 +1,4 @@
-"""Keeps the declared edges of a running replica current."""
+"""Maintains an index of the declared edges in the relationship graph."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PREFIX = f"{RELATIONSHIPS}/"
 
 
 class GraphIndex:
-    """The adjacency of the graph. The first use reads all edges; after that, only changed edges are read again."""
+    """An adjacency index that loads all edges on first use, and afterwards reloads only the edges that change."""
 
     def __init__(self, state: FederationState, changes: Changes) -> None:
         self._state = state

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.readmodel.column_types import FieldType
-from controller.readmodel.fields import field_of
+from controller.readmodel.fields import resolve_field
 from controller.readmodel.filter import Mask
 from controller.readmodel.filter_syntax import Comparison, parse_filter
 from controller.readmodel.snapshot import Snapshot
@@ -21,12 +21,12 @@ from federation.errors import InvalidField, InvalidWrite
 from souverix.formatting import enum_name
 from souverix.v1 import drift_pb2
 
-#: Distinct values that are read before other tasks may run. This takes about a millisecond. A million nodes can have a
-#: million different sets of labels.
+#: Number of distinct values to process before yielding to other tasks, which takes about a millisecond. In the worst
+#: case, every node has a distinct set of labels.
 VALUES_PER_SLICE = 1_000
 
-#: Kinds of fields with few distinct values. Others, such as times, would give a group for each node.
-_GROUPED = (
+#: Field types that support grouping. Other types, such as timestamps, would produce one group per node.
+_GROUPABLE_TYPES = (
     FieldType.TEXT,
     FieldType.VERSION,
     FieldType.ENUM,
@@ -40,52 +40,52 @@ _PLAIN = re.compile(r"[\w.-]+", re.ASCII)
 _SPECIAL = re.compile(r'["\\]')
 
 
-class Counts(NamedTuple):
-    """Numbers of nodes."""
+class GroupCounts(NamedTuple):
+    """The node counts for a group."""
 
     nodes: int = 0
     drifting: int = 0
     not_live: int = 0
 
 
-class Group(NamedTuple):
-    """The nodes with one value. `condition` is the filter that selects them."""
+class NodeGroup(NamedTuple):
+    """The nodes that share a value. `condition` is a filter expression that selects them."""
 
     value: str
     condition: str
-    counts: Counts
+    counts: GroupCounts
 
 
-class Sums(NamedTuple):
-    """All counted nodes: the largest groups, those of all other groups together, and the total."""
+class GroupingResult(NamedTuple):
+    """The largest groups, the combined counts of the remaining groups, and the overall total."""
 
-    groups: list[Group]
-    other: Counts
-    total: Counts
+    groups: list[NodeGroup]
+    other: GroupCounts
+    total: GroupCounts
 
 
 class Grouping:
-    """The field by which nodes are counted, as in a filter. Raises `InvalidField` if it is not suitable."""
+    """Groups nodes by a filter field. Raises `InvalidField` if the field is unknown or does not support grouping."""
 
     def __init__(self, name: str) -> None:
         resolved = None
         with contextlib.suppress(InvalidWrite):
             parsed = parse_filter(f"{name}:*")
-            resolved = field_of(parsed.path) if isinstance(parsed, Comparison) else None
+            resolved = resolve_field(parsed.path) if isinstance(parsed, Comparison) else None
         if (
             resolved is None
-            or resolved[0].type not in _GROUPED
+            or resolved[0].type not in _GROUPABLE_TYPES
             or (resolved[0].type is FieldType.LABELS and not resolved[1])
         ):
             raise InvalidField(
                 "group_by",
-                f"{name[:80]!r} has no groups; write a field of filters that is a text, a version, a flag or an enum, "
-                "or tags, or a label such as labels.site",
+                f"cannot group by {name[:80]!r}; use a string, version, boolean or enum field, tags, "
+                "or a label such as labels.site",
             )
         self._name = name.strip()
         self._field, self._label = resolved
 
-    async def sums(self, snapshot: Snapshot, mask: Mask, limit: int) -> Sums:
+    async def sums(self, snapshot: Snapshot, mask: Mask, limit: int) -> GroupingResult:
         """Counts the nodes that `mask` selects. Returns at most `limit` groups, the largest first."""
         rows = np.flatnonzero(mask)
         codes = snapshot.column(self._field.column, rows).astype(np.int64)
@@ -94,8 +94,8 @@ class Grouping:
             snapshot.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
             snapshot.column("mode", rows) != Mode.LIVE,
         )
-        by_code = _summed(codes, is_counted)
-        # Each value that occurs gets a number. The nodes of a code count for each of its values.
+        by_code = _sum_by_index(codes, is_counted)
+        # Assign an index to each distinct value. A code can expand to several values, and is counted under each.
         index_by_value: dict[str | None, int] = {}
         value_codes: list[int] = []
         value_indexes: list[int] = []
@@ -105,27 +105,27 @@ class Grouping:
                 value_indexes.append(index_by_value.setdefault(value, len(index_by_value)))
             if number % VALUES_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        by_value = _summed(
+        by_value = _sum_by_index(
             np.array(value_indexes, np.int64), by_code[:, np.array(value_codes, np.int64)]
         )
         largest_first = np.argsort(-by_value[0], kind="stable")
         values = list(index_by_value)
         groups = [
-            Group(
+            NodeGroup(
                 values[index] or "",
                 self.condition(values[index]),
-                Counts(*by_value[:, index].tolist()),
+                GroupCounts(*by_value[:, index].tolist()),
             )
             for index in largest_first[:limit].tolist()
         ]
-        return Sums(
+        return GroupingResult(
             sorted(groups, key=lambda group: (-group.counts.nodes, group.value)),
-            other=Counts(*by_value[:, largest_first[limit:]].sum(axis=1).tolist()),
-            total=Counts(*by_code.sum(axis=1).tolist()),
+            other=GroupCounts(*by_value[:, largest_first[limit:]].sum(axis=1).tolist()),
+            total=GroupCounts(*by_code.sum(axis=1).tolist()),
         )
 
     def _values(self, snapshot: Snapshot, code: int) -> tuple[str | None, ...]:
-        """Returns the values that a code stands for. None: there is none. Only tags can be several."""
+        """Returns the group values for a column code, with None for an unset value. Only tags can have several."""
         field = self._field
         if field.type is FieldType.FLAG:
             return ("true" if code else "false",)
@@ -140,7 +140,7 @@ class Grouping:
         return (value or None,)
 
     def condition(self, value: str | None) -> str:
-        """Returns the filter that selects the nodes with a value, or those without any."""
+        """Returns a filter expression that selects the nodes with `value`, or with the field unset if it is None."""
         if value is None:
             return f"NOT {self._name}:*"
         if not _PLAIN.fullmatch(value):
@@ -149,8 +149,8 @@ class Grouping:
         return f"{self._name}{operator}{value}"
 
 
-def _summed(
+def _sum_by_index(
     indexes: npt.NDArray[np.int64], counts: Iterable[npt.NDArray[Any]]
 ) -> npt.NDArray[np.int64]:
-    """Adds up each kind of count by index."""
-    return np.array([np.bincount(indexes, each) for each in counts], np.int64)
+    """Sums each array in `counts`, grouped by `indexes`."""
+    return np.array([np.bincount(indexes, weights) for weights in counts], np.int64)

@@ -1,8 +1,7 @@
-"""Maps node ids to rows, and keeps the rows sorted by id.
+"""Maps node IDs to rows, and maintains the sort order by ID.
 
-A row is never given to another id, because ids are never reused. The ids are in one byte array, with an array of their
-order. This takes about 30 bytes for each node, where a dictionary would take 150. New ids wait in a small dictionary
-until there are enough to sort them in together.
+IDs are never reused, so neither are rows. The IDs are stored in one byte array with a sorted index, which takes about
+30 bytes per node instead of 150 for a dictionary. New IDs are buffered in a small dictionary and merged in batches.
 """
 
 from __future__ import annotations
@@ -14,23 +13,22 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-#: New ids that are sorted in together. Each time, the order of all ids is copied, which takes some milliseconds for a
-#: million.
+#: Number of new IDs that triggers a merge. A merge copies the index, which takes milliseconds for a million nodes.
 SORT_BATCH_SIZE = 4096
 
-FIRST_ROWS = 64
+INITIAL_ROWS = 64
 
-#: Share of rows added when the array is full. It keeps copies rare and little space unused.
-GROWTH = 0.25
+#: Fraction by which a full array grows. Balances the number of copies against unused space.
+GROWTH_FRACTION = 0.25
 
 _Order = npt.NDArray[np.int32]
 
 
 class IdIndex:
-    """Rows by id, and ids by row. Ids are ASCII."""
+    """A bidirectional mapping between ASCII node IDs and rows."""
 
     def __init__(self) -> None:
-        self._ids = np.zeros(FIRST_ROWS, "S16")
+        self._ids = np.zeros(INITIAL_ROWS, "S16")
         self._count = 0
         self._order: _Order = np.empty(0, np.int32)
         self._recent: dict[bytes, int] = {}
@@ -44,19 +42,19 @@ class IdIndex:
         return self._ids.nbytes + self._order.nbytes
 
     def reserve(self, rows: int) -> None:
-        """Makes room for `rows` rows at once."""
+        """Grows the capacity to at least `rows` rows."""
         missing_rows = rows - len(self._ids)
         if missing_rows > 0:
             self._ids = np.concatenate([self._ids, np.zeros(missing_rows, self._ids.dtype)])
 
     def add(self, node_id: str) -> int:
-        """Adds an id that has no row, and returns its new row."""
+        """Adds a new ID and returns its row."""
         key = node_id.encode()
         if len(key) > self._ids.itemsize:
             self._ids = self._ids.astype(f"S{max(len(key), self._ids.itemsize + 8)}")
         row = self._count
         if row == len(self._ids):
-            self.reserve(row + max(FIRST_ROWS, int(row * GROWTH)))
+            self.reserve(row + max(INITIAL_ROWS, int(row * GROWTH_FRACTION)))
         self._ids[row] = key
         self._count += 1
         self._recent[key] = row
@@ -65,20 +63,20 @@ class IdIndex:
         return row
 
     def extend(self, node_ids: Sequence[str]) -> None:
-        """Adds many ids that have no row, in the given order."""
+        """Adds new IDs in bulk, assigning rows in the given order."""
         keys = np.array([node_id.encode() for node_id in node_ids])
         if keys.dtype.itemsize > self._ids.itemsize:
             self._ids = self._ids.astype(keys.dtype)
         end = self._count + len(keys)
         if end > len(self._ids):
-            self.reserve(max(end, len(self._ids) + int(len(self._ids) * GROWTH)))
+            self.reserve(max(end, len(self._ids) + int(len(self._ids) * GROWTH_FRACTION)))
         self.order()
         self._ids[self._count : end] = keys
         self._insert_sorted(np.arange(self._count, end, dtype=np.int32))
         self._count = end
 
     def row_of(self, node_id: str) -> int | None:
-        """Returns the row of an id, or None if it has none."""
+        """Returns the row for an ID, or None if the ID is unknown."""
         key = node_id.encode()
         row = self._recent.get(key)
         if row is not None or len(key) > self._ids.itemsize:
@@ -91,7 +89,7 @@ class IdIndex:
         return None
 
     def rows_of(self, node_ids: Collection[str]) -> _Order:
-        """Returns the rows of many ids, without those that have none. It is much faster than `row_of` for each."""
+        """Returns the rows for the given IDs, skipping unknown IDs. Much faster than calling `row_of` in a loop."""
         order = self.order()
         if not node_ids or not len(order):
             return np.empty(0, np.int32)
@@ -102,44 +100,44 @@ class IdIndex:
         return matching_rows
 
     def id_of(self, row: int) -> str:
-        """Returns the id of a row."""
+        """Returns the node ID in a row."""
         return bytes(self._ids[row]).decode()
 
     def order(self) -> _Order:
-        """Returns all rows, sorted by id."""
+        """Returns all rows, sorted by ID."""
         if self._recent:
             self._insert_sorted(np.fromiter(self._recent.values(), np.int32, len(self._recent)))
             self._recent.clear()
         return self._order
 
     def position_after(self, node_id: str) -> int:
-        """Returns the number of ids up to this one, which need not exist: the place of the next id in `order`."""
+        """Returns the index in `order` of the first ID greater than `node_id`, which does not have to exist."""
         self.order()
         return self._search(node_id.encode(), "right")
 
     def next_rows(self, mask: npt.NDArray[np.bool_], after: str, limit: int) -> _Order:
-        """Returns the next `limit` rows of a mask after an id, in the order of ids."""
+        """Returns up to `limit` rows that `mask` selects and whose ID is greater than `after`, sorted by ID."""
         rest = self.order()[self.position_after(after) if after else 0 :]
         rest = rest[rest < len(mask)]
         rows: _Order = rest[mask[rest]][:limit]
         return rows
 
     def position_of(self, node_id: str) -> int:
-        """Returns the number of ids before this one. It need not exist."""
+        """Returns the number of IDs less than `node_id`, which does not have to exist."""
         self.order()
         return self._search(node_id.encode(), "left")
 
     def column(self, rows: npt.NDArray[np.int64] | slice) -> npt.NDArray[np.bytes_]:
-        """Returns the ids of some rows."""
+        """Returns the IDs in the given rows."""
         return self._ids[: self._count][rows]
 
     def _search(self, key: bytes, side: Literal["left", "right"]) -> int:
-        """Returns the position of an id in the order, or where it would be. Sorted rows are the first ones."""
+        """Returns the insertion point for an ID in the sorted index, which excludes buffered IDs."""
         search = bisect_left if side == "left" else bisect_right
         return search(self._order, key, key=self._ids.__getitem__)
 
     def _insert_sorted(self, rows: _Order) -> None:
-        """Adds rows to the order. The rows that are already in it are always the first ones."""
+        """Merges rows into the sorted index. The rows that are already indexed always form a prefix of the array."""
         rows = rows[np.argsort(self._ids[rows], kind="stable")]
         sorted_ids = self._ids[: len(self._order)]
         positions = np.searchsorted(sorted_ids, self._ids[rows], sorter=self._order)

@@ -1,7 +1,7 @@
-"""Finds the earlier events of a key: from an event to those that its writer had seen.
+"""Walks the causal history of a key.
 
-Each event names the events of its key that its writer had seen. So reading a node's history needs no search: each step
-back is one read from the log.
+Every event references the events for the same key that its writer had seen. Reading a node's history therefore needs no
+search: each step is a single read from the event log.
 """
 
 from __future__ import annotations
@@ -16,48 +16,49 @@ from souverix.internal.v1 import event_pb2
 
 
 class EventRef(NamedTuple):
-    """One event: the key it writes, and its number."""
+    """A reference to an event: the key that it writes, and its dot (origin and sequence number)."""
 
     key: Key
     dot: Dot
 
     @property
     def stream(self) -> StreamId:
-        """The stream that holds the event."""
+        """The event stream that contains the event."""
         return StreamId(self.key.domain, self.dot.origin, self.key.aspect.lane)
 
 
-def refs_of(key: Key, siblings: Siblings) -> list[EventRef]:
-    """Returns the newest events of a key, from which its history is followed back."""
+def head_refs(key: Key, siblings: Siblings) -> list[EventRef]:
+    """Returns references to a key's current writes, the starting points for walking its history."""
     return [EventRef(key, write.dot) for write in siblings]
 
 
-def seen_by(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
-    """Returns the events of the same key that an event's writer had last seen, at most one of each origin. For an event
-    that was carried over from another domain, returns the original event.
+def causal_predecessors(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
+    """Returns an event's causal predecessors for the same key, at most one per origin.
+
+    If the event was copied from another domain during a move, its predecessor is the original event.
     """
     if event.HasField("moved_from"):
         moved = event.moved_from
         key = ref.key._replace(domain=moved.domain)
-        return [EventRef(key, _dot(moved.dot))] if moved.HasField("dot") else []
-    return replaced_by(ref, event)
+        return [EventRef(key, _dot_from_message(moved.dot))] if moved.HasField("dot") else []
+    return predecessors_in_domain(ref, event)
 
 
-def replaced_by(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
-    """Like `seen_by`, but stays in the domain: a carried event replaces those of an earlier stay there."""
-    predecessors = [EventRef(ref.key, _dot(dot)) for dot in event.context]
+def predecessors_in_domain(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
+    """Like `causal_predecessors`, but does not follow moves. A copied event supersedes earlier events in its new domain."""
+    predecessors = [EventRef(ref.key, _dot_from_message(dot)) for dot in event.context]
     if event.own_seen:
         predecessors.append(EventRef(ref.key, Dot(ref.dot.origin, event.own_seen)))
     return predecessors
 
 
-def joined(writes: Iterable[Write]) -> Siblings:
-    """Returns the concurrent values that remain after merging some writes of one key."""
+def merge_writes(writes: Iterable[Write]) -> Siblings:
+    """Merges writes to one key, and returns the concurrent values that remain."""
     siblings: Siblings = ()
     for write in writes:
         siblings = merge(siblings, write)
     return siblings
 
 
-def _dot(message: event_pb2.Dot) -> Dot:
+def _dot_from_message(message: event_pb2.Dot) -> Dot:
     return Dot(Origin(message.controller, message.incarnation), message.sequence)

@@ -1,11 +1,16 @@
-"""Keeps the columns of a running replica current by following its commits.
+"""Keeps a replica's node columns up to date by following its commits.
 
-A commit only notes which nodes it touched. If they are few, they are read before the next answer, else in the
-background. Each answer tells how many nodes are still pending. If only a node's measurements or its link state have
-changed, only the fields that follow from these are computed. Changes of the domain tree and expired waivers, which
-can affect many nodes at once, are handled in the same way. After a change of policy, nodes are not read but only
-compared again, once for each group of equal nodes. Rows are saved to the store after the log is written, and loaded at
-the next start. All this runs in short slices and never delays a commit.
+A commit only marks nodes as dirty, so the read model never delays a write. Dirty nodes are refreshed in short slices,
+in the background and for a limited time before each query. Invariant: every node's row either reflects the latest
+commit or is counted as pending in the query's freshness.
+
+The amount of work depends on the change:
+
+- A new measurement or link state only updates the fields that are derived from it.
+- A policy change only repeats the drift comparison, once per group of equivalent nodes.
+- Anything else, including a change to the domain tree or an expired waiver, causes a full read of the affected nodes.
+
+Rows are persisted to the store after the event log is written, and loaded again at startup.
 """
 
 from __future__ import annotations
@@ -32,13 +37,16 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.columns import COMPARE, READ, NodeColumns
 from controller.readmodel.comparing import compare_rows
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
-from controller.readmodel.drift_cache import Basis
+from controller.readmodel.drift_cache import RowInputs
 from controller.readmodel.graph_index import GraphIndex
-from controller.readmodel.observing import CHANGE_OF, observe_rows
-from controller.readmodel.store.connections import StoreDamaged
-from controller.readmodel.stored_summary import FORM, pack, unpack
-from controller.readmodel.summariser import Summariser
-from controller.readmodel.trust_scores import mark_changed, mark_restored
+from controller.readmodel.observing import CHANGE_BY_ASPECT, observe_rows
+from controller.readmodel.store.connections import StoreFileCorrupt
+from controller.readmodel.stored_summary import FORMAT_ID, pack, unpack
+from controller.readmodel.summariser import Summarizer
+from controller.readmodel.trust_scores import (
+    invalidate_trust_after_commit,
+    invalidate_trust_after_restore,
+)
 from controller.scheduling.time_slices import TimeSlices
 from federation.events.aspects import (
     ADMISSION,
@@ -57,55 +65,55 @@ from souverix.v1 import artifact_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Nodes read in one slice. This takes less than a millisecond; then other tasks may run.
+#: Number of nodes to read before yielding to other tasks. A slice takes less than a millisecond.
 SLICE = 4
 
-#: The same for background work. This takes about half a millisecond, which does not delay calls noticeably.
+#: Slice size for background work. It takes about half a millisecond, which does not noticeably delay RPCs.
 BACKGROUND_SLICE = 2
 
-#: How many nodes get their observed fields in the time in which one is read.
+#: Number of observed-field updates that cost as much as one full read.
 OBSERVED_PER_READ = 16
 
-#: After a pass over this many reports, further ones gather for this many seconds. In a burst, most are replaced
-#: until then.
+#: After a pass over at least `BURST_REPORTS` reports, new reports accumulate for `BURST_PAUSE_S`. During a burst, most
+#: reports are superseded within that time.
 BURST_REPORTS = 200
 BURST_PAUSE_S = 2.0
 
-#: Rows handled in one slice when most nodes share a comparison. This takes slightly more than a millisecond.
-MAX_COMPARED_AT_ONCE = 512
+#: Maximum number of rows per comparison slice. Takes just over a millisecond when most comparisons are cached.
+MAX_COMPARE_BATCH = 512
 
-#: Rows loaded in one slice at a start, before calls are served. This takes about 20 milliseconds.
-LOADED_AT_ONCE = 2000
+#: Number of rows loaded per slice at startup, before RPCs are served. A slice takes about 20 milliseconds.
+LOAD_BATCH_SIZE = 2000
 
-#: Rows that are checked against the facts after loading. If one differs, no loaded row is used.
+#: Number of loaded rows to spot-check. If any of them is wrong, all rows are recomputed.
 PROBES = 64
 
-#: Longest time that an answer waits for pending nodes. The answer tells how many are left.
+#: Maximum time that a query waits for pending nodes. The response reports how many are still pending.
 MAX_WAIT_S = 0.25
 
-#: Longest pause between two passes outside a burst, in seconds. Each checks for expired waivers.
+#: Maximum interval between background passes, except during a burst. Each pass checks for expired waivers.
 TICK_S = 1.0
 
-#: Is told of rows that were brought up to date, and what may have changed for their nodes.
+#: Called with the rows that were refreshed and the kind of change.
 RowListener = Callable[[npt.NDArray[np.int64], Change], None]
 
-#: Aspects whose commits do not have a node read again.
-_NOT_READ = frozenset({*HISTORY_ASPECTS, *CHANGE_OF})
+#: Aspects that do not trigger a full read of the node.
+_NO_FULL_READ_ASPECTS = frozenset({*HISTORY_ASPECTS, *CHANGE_BY_ASPECT})
 
 #: Aspects that can change which revision of a policy is current or stable in a domain.
 _POLICY_INPUTS = REVISION_ASPECTS | {DOMAIN_SPEC}
 
 
 class ViewFreshness(NamedTuple):
-    """How current an answer from the columns is."""
+    """Describes how up to date the columns are."""
 
-    #: The next offset after the last commit that the columns reflect, except for the pending nodes.
+    #: The log offset after the last commit that the columns reflect, except for the pending nodes.
     next_offset: int
     pending: int
 
 
 class LiveColumns:
-    """The live columns of one replica. Create this before the log is replayed, and `run` it. `wall_ms`: Unix time."""
+    """Maintains a replica's node columns. Must be created before the log is replayed. `wall_ms` returns Unix time."""
 
     def __init__(
         self, state: FederationState, changes: Changes, wall_ms: Callable[[], int] | None = None
@@ -115,21 +123,21 @@ class LiveColumns:
         self.oldest_reports = OldestReports(self.columns)
         self.tree = DomainTree(state)
         self.graph = GraphIndex(state, changes)
-        #: Whether all rows were up to date at some time since the start.
+        #: Whether the initial load has completed.
         self.has_caught_up = False
         self._state = state
         self._changes = changes
-        self._summariser = Summariser(state)
+        self._summariser = Summarizer(state)
         self.domain_inputs = self._summariser.domain_inputs
         self._compare_batch_size = SLICE
-        #: Nodes that must be read again, oldest first. A plain dict would search past all removed entries.
+        #: Nodes that need a full read, oldest first. Popping from the front of a plain dict is not constant-time.
         self._dirty: OrderedDict[str, None] = OrderedDict()
-        #: Nodes for which `observe_rows` may be enough, with what is new of them.
+        #: Nodes that may only need `observe_rows`, with the kind of change.
         self._observed: OrderedDict[str, Change] = OrderedDict()
         self._row_listeners: list[RowListener] = []
         #: Domains whose subtree must be read or compared again.
         self._dirty_domains: dict[str, int] = {}
-        #: Nodes that do not exist and have no row. This is not saved yet.
+        #: Nonexistent nodes that have no row, and whose absence has not been persisted yet.
         self._absent: OrderedDict[str, None] = OrderedDict()
         self._unread: Iterator[str] | None = None
         self._unread_count = 0
@@ -152,18 +160,18 @@ class LiveColumns:
             self._is_in_burst = len(self._observed) >= BURST_REPORTS
             self.columns.mark_ended(self._now_ms())
             while True:
-                began_s = time.monotonic()
+                start_s = time.monotonic()
                 if not self.work(BACKGROUND_SLICE if self.has_caught_up else SLICE):
                     break
-                spent_s = time.monotonic() - began_s
-                # After a start, unread nodes are missing from all answers, so they are read as fast as possible. Later,
-                # a node that was read is likely to change again before a caller needs it, so there is no hurry.
-                await (background.rest(spent_s) if self.has_caught_up else asyncio.sleep(0))
+                elapsed_s = time.monotonic() - start_s
+                # During the initial load, unread nodes are missing from query results, so run at full speed.
+                # Afterwards, throttle the work, because a node is likely to change again before it is queried.
+                await (background.rest(elapsed_s) if self.has_caught_up else asyncio.sleep(0))
             self.has_caught_up = True
 
     @contextlib.contextmanager
     def listen(self, listener: RowListener) -> Iterator[None]:
-        """Calls a function whenever rows were brought up to date, until the block ends. It must be quick."""
+        """Calls `listener` whenever rows are refreshed, until the block exits. The listener must be fast."""
         self._row_listeners.append(listener)
         try:
             yield
@@ -171,7 +179,7 @@ class LiveColumns:
             self._row_listeners.remove(listener)
 
     def begin(self) -> None:
-        """Schedules all nodes to be read, and starts to note what commits touch."""
+        """Schedules the initial read of all nodes and starts tracking commits. Later calls have no effect."""
         if not self._started:
             self._started = True
             self.domain_inputs.forget()
@@ -181,22 +189,23 @@ class LiveColumns:
             self._unread = self._subjects()
 
     async def restore(self, pages: AsyncIterator[list[tuple[str, str, bytes | None]]]) -> None:
-        """Loads the saved rows from pages of (domain, subject, row). Rows that are missing or invalid are scheduled to
-        be read. Call this after the state is restored and before any further commit.
+        """Loads persisted rows from pages of (domain, subject, row), and schedules reads for missing or invalid rows.
+
+        Call this after the state is restored and before any further commit is applied.
         """
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         self._started = True
         subjects = self._state.table.subjects
         self.columns.reserve(sum(len(s) for (_, k), s in subjects.items() if k == "nodes"))
         unread: dict[str, None] = {}
         async for page in pages:
-            for start in range(0, len(page), LOADED_AT_ONCE):
-                self._load(page[start : start + LOADED_AT_ONCE], unread)
+            for start in range(0, len(page), LOAD_BATCH_SIZE):
+                self._load(page[start : start + LOAD_BATCH_SIZE], unread)
                 await asyncio.sleep(0)
         self._unread = iter(unread)
         self._unread_count = len(unread)
         self._mark_changed_inputs()
-        mark_restored(self.columns, self._state)
+        invalidate_trust_after_restore(self.columns, self._state)
         self._mark_retired()
         self.columns.mark_ended(self._now_ms())
         self._probe(unread)
@@ -205,7 +214,7 @@ class LiveColumns:
             extra={
                 "rows": len(self.columns),
                 "pending": self.freshness().pending,
-                "seconds": round(time.monotonic() - began_s, 3),
+                "seconds": round(time.monotonic() - start_s, 3),
             },
         )
 
@@ -230,33 +239,34 @@ class LiveColumns:
             self.columns.load(ids, summaries, bases)
 
     def _mark_changed_inputs(self) -> None:
-        """Marks rows whose domain data (policies, timestamp caps) has changed since they were computed. Also marks the
-        rows of domains with an enforced admission policy, because those also depend on other data.
+        """Marks restored rows as stale if their domain's policies or timestamp caps have changed.
+
+        Rows in domains that enforce an admission policy are always marked, because they have additional inputs.
         """
         columns = self.columns
         width = len(columns.domain_inputs)
-        pairs, pair_of = np.unique(
+        pairs, pair_indexes = np.unique(
             columns.column("domain") * np.int64(width) + columns.column("domain_inputs"),
             return_inverse=True,
         )
         staleness = np.zeros(len(pairs), np.uint8)
-        for number, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
+        for index, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
             stored = columns.domain_inputs.values[code]
             current = self.domain_inputs.of(columns.values["domain"].values[domain])
             if stored != current or current.has_supply_policy:
-                staleness[number] = COMPARE if current.differs_in_policies(stored) else READ
-        for each in (COMPARE, READ):
-            columns.mark_stale(staleness[pair_of] == each, each)
+                staleness[index] = COMPARE if current.differs_in_policies(stored) else READ
+        for level in (COMPARE, READ):
+            columns.mark_stale(staleness[pair_indexes] == level, level)
 
     def _mark_retired(self) -> None:
-        """Marks the rows of retired domains. Their nodes exist no more."""
+        """Marks the rows of retired domains as stale, so that their nodes are removed."""
         self.columns.mark_stale(self.columns.in_domains(set(self._state.authority.retired)), READ)
         self._wake.set()
 
     def _probe(self, unread: Container[str]) -> None:
-        """Checks some rows against the facts, because another release may have computed them by other rules.
+        """Spot-checks restored rows, in case another Souverix version computed them differently.
 
-        A node in `unread` may have a row from the domain that it has left.
+        Nodes in `unread` are skipped, because they may have a leftover row from their previous domain.
         """
         current_rows = np.flatnonzero(self.columns.column("stale") == 0)
         probes = current_rows[:: max(1, len(current_rows) // PROBES)]
@@ -267,89 +277,94 @@ class LiveColumns:
             )
             self.columns.mark_stale(self.columns.column("present"), READ)
 
-    # The interface `Summaries`, used by the store.
+    # The `Summaries` protocol, which the store uses.
 
-    form = FORM
+    form = FORMAT_ID
 
     def unsaved(self) -> int:
-        """See `Summaries.unsaved`."""
+        """Returns the number of rows that have not been persisted."""
         return len(self._absent) + int(np.count_nonzero(self.columns.column("unsaved")))
 
     def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
-        """See `Summaries.take_unsaved`. Nodes known in more than one domain are not saved, but read at each start."""
+        """Snapshots up to `limit` unsaved rows, and returns a function that serializes them for the store.
+
+        Nodes with records in more than one domain are not persisted; they are read at every startup.
+        """
         rows = np.flatnonzero(self.columns.column("unsaved"))[:limit]
         pairs = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
         self.columns.saved(rows)
         absent = list(islice(self._absent, limit - len(rows)))
         for subject in absent:
             del self._absent[subject]
-        domains_of = self._state.domains_of_subject
+        domains_by_subject = self._state.domains_of_subject
         to_save = []
-        for subject, (summary, basis) in chain(pairs, ((s, (None, Basis())) for s in absent)):
-            domains = domains_of.get(subject, ())
+        for subject, (summary, basis) in chain(pairs, ((s, (None, RowInputs())) for s in absent)):
+            domains = domains_by_subject.get(subject, ())
             if len(domains) == 1 and not self.is_touched(subject):
                 to_save.append((domains[0], subject, summary, basis))
         return lambda: ((d, subject, pack(summary, b)) for d, subject, summary, b in to_save)
 
     async def caught_up(self) -> ViewFreshness:
-        """Reads pending nodes for as long as an answer may wait. Returns the freshness after that."""
+        """Refreshes pending nodes for up to `MAX_WAIT_S`, and returns the resulting freshness."""
         self.begin()
         self.columns.mark_ended(self._now_ms())
-        end_s = time.monotonic() + MAX_WAIT_S
-        # The sleep only lets other tasks run. There is no event to wait for.
-        while self.work(SLICE) and time.monotonic() < end_s:  # noqa: ASYNC110
+        deadline_s = time.monotonic() + MAX_WAIT_S
+        # The sleep only yields to other tasks; there is no event to wait for.
+        while self.work(SLICE) and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0)
         return self.freshness()
 
     def freshness(self) -> ViewFreshness:
-        """Returns how current the columns are."""
+        """Returns the current log offset and the number of pending nodes."""
         self._mark_dirty_domains()
         stale = int(np.count_nonzero(self.columns.column("stale")))
         pending = len(self._dirty) + len(self._observed) + self._unread_count + stale
         return ViewFreshness(self._state.next_offset, pending)
 
     def has_stale_rows(self) -> bool:
-        """Returns whether some nodes were never read, or do not reflect a change of their policies or domain yet."""
+        """Returns whether any node has never been read, or does not yet reflect a policy or domain change."""
         self.begin()
         self._mark_dirty_domains()
         return self._unread is not None or bool(self.columns.column("stale").any())
 
     def is_touched(self, subject: str) -> bool:
-        """Tells whether a commit has touched a node since it was read."""
+        """Returns whether a commit has modified a node since it was last read."""
         return subject in self._dirty or subject in self._observed
 
     def read_now(self, subject: str) -> int | None:
-        """Reads one node again. Returns its row, or None if it has none."""
+        """Refreshes one node immediately and returns its row, or None if it has no row."""
         self._read([subject])
         return self.columns.ids.row_of(subject.partition("/")[2])
 
     def update_now(self, subjects: Sequence[str]) -> None:
-        """Brings the rows of those nodes up to date that a commit has touched."""
-        self._observe({each: self._observed[each] for each in subjects if each in self._observed})
-        self._read(each for each in subjects if each in self._dirty)
+        """Immediately refreshes any of the given nodes that a commit has modified."""
+        self._observe(
+            {subject: self._observed[subject] for subject in subjects if subject in self._observed}
+        )
+        self._read(subject for subject in subjects if subject in self._dirty)
 
     def work(self, limit: int) -> bool:
-        """Does about as much as it takes to read `limit` nodes twice. Returns whether there is more to do."""
+        """Runs one slice of refresh work, costing about `2 * limit` full reads. Returns whether work remains."""
         self._mark_dirty_domains()
         if self._observed:
             self._observe(dict(islice(self._observed.items(), limit * OBSERVED_PER_READ)))
-        touched = list(islice(self._dirty, limit))
+        subjects = list(islice(self._dirty, limit))
         if self._unread is not None:
-            unread = list(islice(self._unread, limit - len(touched)))
-            touched += unread
+            unread = list(islice(self._unread, limit - len(subjects)))
+            subjects += unread
             self._unread_count = max(0, self._unread_count - len(unread))
-            if len(touched) < limit:
+            if len(subjects) < limit:
                 self._unread, self._unread_count = None, 0
-        self._read(touched)
-        done = len(touched)
-        if done < limit:
-            stale = self.columns.stale_rows(READ, limit - done)
+        self._read(subjects)
+        read_count = len(subjects)
+        if read_count < limit:
+            stale = self.columns.stale_rows(READ, limit - read_count)
             self._notify(self._read(self.columns.subjects(stale)))
-            done += len(stale)
-        return done == limit or self._compare(limit) or bool(self._observed)
+            read_count += len(stale)
+        return read_count == limit or self._compare(limit) or bool(self._observed)
 
     def _observe(self, changes: dict[str, Change]) -> None:
-        """Computes the observed fields of some nodes. Those for which that is not enough are left to be read."""
+        """Updates the observed fields of the given nodes, and marks nodes that need a full read as dirty."""
         facts = self._scan(changes)
         by_change: dict[Change, list[str]] = {}
         for subject, change in changes.items():
@@ -359,11 +374,11 @@ class LiveColumns:
         for change, subjects in by_change.items():
             rows, to_read = observe_rows(self.columns, facts, subjects, change)
             self._dirty.update(dict.fromkeys(to_read))
-            if len(rows) and (told := change & ~Change.PROGRESS):
-                self._tell(rows, told)
+            if len(rows) and (visible_change := change & ~Change.PROGRESS):
+                self._tell(rows, visible_change)
 
     def _compare(self, limit: int) -> bool:
-        """Compares nodes again, with at most `limit` new comparisons. Returns whether there is more to do."""
+        """Refreshes stale drift comparisons, with at most `limit` cache misses. Returns whether work may remain."""
         rows = self.columns.stale_rows(COMPARE, self._compare_batch_size)
         if not len(rows):
             return False
@@ -372,18 +387,18 @@ class LiveColumns:
         self._notify(result.changed)
         size = self._compare_batch_size
         size = size * 2 if result.reads < limit else size // 2
-        self._compare_batch_size = min(max(size, SLICE), MAX_COMPARED_AT_ONCE)
+        self._compare_batch_size = min(max(size, SLICE), MAX_COMPARE_BATCH)
         return True
 
     def pending(self) -> Iterator[str] | None:
-        """Returns the nodes that must be read again, or None while some were never read."""
+        """Returns the nodes whose rows are out of date, or None during the initial load."""
         if self._unread is not None or not self._started:
             return None
         stale = np.flatnonzero(self.columns.column("stale"))
         return chain([*self._dirty, *self._observed], self.columns.subjects(stale))
 
     def outdated(self) -> list[str] | None:
-        """Like `pending`, but without the nodes of which only the comparison with their policies is outdated."""
+        """Like `pending`, but excludes nodes that only need a new drift comparison."""
         if self._unread is not None or not self._started:
             return None
         self._mark_dirty_domains()
@@ -397,18 +412,18 @@ class LiveColumns:
     def _scan(self, subjects: Iterable[str]) -> StateScan:
         try:
             return StateScan(self._state, subjects)
-        except StoreDamaged:
-            return StateScan(self._state)  # Each node that cannot be read is then left out.
+        except StoreFileCorrupt:
+            return StateScan(self._state)  # Skip prefetching, so that only unreadable nodes fail.
 
     def _notify(self, changed: list[str]) -> None:
-        """Notifies watchers of nodes whose computed values changed without a commit to them."""
+        """Notifies watchers about nodes whose computed values changed although their own records did not."""
         if changed:
-            computed = aspect_by_name("drift")  # No event has it.
+            computed = aspect_by_name("drift")  # A synthetic aspect that no event writes.
             keys = [Key("", subject, computed) for subject in changed]
             self._changes.recomputed(Applied(self._state.next_offset - 1, keys))
 
     def _read(self, subjects: Iterable[str]) -> list[str]:
-        """Reads nodes again and returns those that changed. Nodes that are not in memory are not loaded into it."""
+        """Reads nodes in full and returns the subjects whose rows changed. Evicted nodes are not cached in memory."""
         subjects = list(subjects)
         if not subjects:
             return []
@@ -424,7 +439,7 @@ class LiveColumns:
                 summary, basis = (
                     self._summariser.summarise(facts, analyzer, node_at)
                     if node_at is not None
-                    else (None, Basis())
+                    else (None, RowInputs())
                 )
             except Exception:  # noqa: BLE001 one node that cannot be read must not hide the others
                 _log.exception("failed to summarise a node", extra={"subject": subject})
@@ -441,7 +456,7 @@ class LiveColumns:
         return changed
 
     def _subjects(self) -> Iterator[str]:
-        """Yields all nodes of the state. Nodes may be added meanwhile."""
+        """Yields the subject of every node. Nodes may be added during iteration."""
         domains = [domain for domain, kind in self._state.table.subjects if kind == "nodes"]
         for domain in domains:
             yield from self._state.subjects_of(domain, "nodes")
@@ -453,7 +468,7 @@ class LiveColumns:
             self.columns.mark_stale(self.columns.in_domains(domains), staleness)
 
     def _is_any_supply_policy_enforced(self) -> bool:
-        """Returns whether a change of an artifact can change the policies that apply to a node."""
+        """Returns whether any domain enforces a supply policy, in which case artifacts can affect desired state."""
         supply_policy = AdmissionPolicy(self._state, self._now_ms())
         enforce = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
         return any(
@@ -468,9 +483,9 @@ class LiveColumns:
             self.tree.forget()
             return
         dirty, observed = self._dirty, self._observed
-        for subject in applied.nodes(without=_NOT_READ):
+        for subject in applied.nodes(without=_NO_FULL_READ_ASPECTS):
             dirty[subject] = None
-        for aspect, change in CHANGE_OF.items():
+        for aspect, change in CHANGE_BY_ASPECT.items():
             for subject in applied.nodes_with(aspect):
                 if observed.setdefault(subject, change) is not change:
                     observed[subject] |= change
@@ -491,7 +506,7 @@ class LiveColumns:
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:
                 self._forget_tree()
-        mark_changed(self.columns, self._state, applied)
+        invalidate_trust_after_commit(self.columns, self._state, applied)
         is_urgent = dirty or self._dirty_domains or applied.nodes_with(LINK_STATE)
         if is_urgent or (observed and not self._is_in_burst):
             self._wake.set()

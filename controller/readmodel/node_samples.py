@@ -1,4 +1,4 @@
-"""Picks a few nodes that stand for all nodes of some domains, so that a check of a write reads no whole fleet."""
+"""Selects representative nodes, so that validating a policy write does not have to read the whole fleet."""
 
 from __future__ import annotations
 
@@ -18,17 +18,23 @@ from federation.state import names
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 
-#: Sets of tags whose matches are cached. Each takes a byte for each distinct set of tags that nodes have.
+#: Number of tag predicates to cache. Each uses one byte per distinct tag set in the fleet.
 PREDICATE_CACHE_SIZE: Final = 128
 
 
-def samples_for(
+def sample_policy_nodes(
     policy: PolicyAtRevision, domains: Collection[str], state: FederationState, live: LiveColumns
 ) -> Iterator[tuple[str, str]]:
-    """Yields domain and subject of nodes that stand for all those to which a policy can apply.
+    """Yields (domain, subject) for one node from each class of nodes that a policy may apply to.
 
-    Nodes are alike if they have the same domain and named policy, and agree in having the policy's tags.
-    The samples also include each node whose row may be outdated, so callers must check whether the policy applies.
+    Nodes are equivalent if they have the same domain and declared policy, and either both or neither match the policy's
+    tags. Nodes with outdated rows are always included, so callers must check whether the policy applies.
+
+    Args:
+        policy: The policy that is being validated.
+        domains: The domains to sample.
+        state: The replicated state, which is scanned in full if the columns are not loaded yet.
+        live: The node columns, which are used to find equivalent nodes.
     """
     outdated = live.outdated()
     if outdated is None:
@@ -38,28 +44,32 @@ def samples_for(
         return
     columns = live.columns
     is_current = columns.in_domains(set(domains))
-    is_current[columns.ids.rows_of([each.partition("/")[2] for each in outdated])] = False
+    is_current[
+        columns.ids.rows_of([node_subject.partition("/")[2] for node_subject in outdated])
+    ] = False
     rows = np.flatnonzero(is_current)
     tagged = _has_all_tags(frozenset(policy.spec.tags)).where(columns.values["tags"])
     has_tags = tagged[columns.column("tags", rows)]
-    named = Interner("")
-    codes = np.array([named.code(name) for name, _ in columns.values["declared"].values])
-    named_policies = codes[columns.column("declared", rows)]
-    can_apply = has_tags | (named_policies == named.code(policy.policy))
-    kinds = (columns.column("domain", rows) * np.int64(len(named)) + named_policies) * 2 + has_tags
-    rows, kinds = rows[can_apply], kinds[can_apply]
+    policy_names = Interner("")
+    codes = np.array([policy_names.code(name) for name, _ in columns.values["declared"].values])
+    declared_policies = codes[columns.column("declared", rows)]
+    can_apply = has_tags | (declared_policies == policy_names.code(policy.policy))
+    classes = (
+        columns.column("domain", rows) * np.int64(len(policy_names)) + declared_policies
+    ) * 2 + has_tags
+    rows, classes = rows[can_apply], classes[can_apply]
     facts = StateScan(state)
-    for subject in (*columns.subjects(rows[np.unique(kinds, return_index=True)[1]]), *outdated):
+    for subject in (*columns.subjects(rows[np.unique(classes, return_index=True)[1]]), *outdated):
         node_at = find_node(facts, subject)
         if node_at is not None and node_at.home.domain in domains:
             yield node_at.home.domain, subject
-    yield from (node for node in _clash_losers(facts) if node[0] in domains)
+    yield from (node for node in _collision_losers(facts) if node[0] in domains)
 
 
-def _clash_losers(facts: StateScan) -> Iterator[tuple[str, str]]:
-    """Yields domain and subject of the nodes that have lost their id. They have no rows."""
-    for domain, clash in facts.state.subjects_everywhere(names.COLLECTION):
-        subject = clash.partition("/")[2]
+def _collision_losers(facts: StateScan) -> Iterator[tuple[str, str]]:
+    """Yields (domain, subject) for nodes that lost a name collision. These nodes have no rows."""
+    for domain, collision in facts.state.subjects_everywhere(names.COLLECTION):
+        subject = collision.partition("/")[2]
         home = home_of(facts, subject, lived_in=domain)
         if home is not None and exists(facts, home.domain, subject):
             yield home.domain, subject

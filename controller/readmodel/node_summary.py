@@ -1,13 +1,13 @@
-"""Summarises one node: all values by which nodes are found, counted and ordered.
+"""Computes a node's summary: all values that are used to filter, count and sort nodes.
 
-A summary does not depend on the time at which it is made, with one exception: an expired waiver changes the drift, and
-so does a measured date that leaves its limit. `valid_until_ms` tells when. The age of a report, and whether a mode is
-still valid, are computed when it is read. Saved summaries are loaded at the next start. So all releases with the same
-`SUMMARY_VERSION` must make the same summary from the same facts.
+A summary is independent of the current time, except that drift can change when a waiver expires or a measured date
+crosses its limit. `valid_until_ms` is the next such time. Report age and mode validity are computed at query time.
+Summaries are persisted across restarts, so all versions with the same `SUMMARY_VERSION` must compute the same summary
+from the same records.
 
-Most commits bring only measurements or a link state. The fields that follow from these are the *observed* ones, and can
-be computed alone. The code for the other fields gets neither, so it cannot depend on them by mistake. Only the drift
-reads measurements too, where `has_limits` is set.
+Most commits only change measurements or link state. The fields derived from these are called *observed* fields, and can
+be updated on their own. The code for the other fields receives neither input, so it cannot depend on them by accident.
+The exception is drift, which reads measurements if `has_limits` is set.
 """
 
 from __future__ import annotations
@@ -66,11 +66,11 @@ from controller.readmodel.column_types import (
     UInt8,
     UInt16,
     UInt32,
-    columns_of,
+    parse_column_specs,
 )
 from controller.readmodel.drift_cache import (
-    Comparison,
-    comparison_of,
+    DriftComparison,
+    summarize_drift,
 )
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -92,19 +92,19 @@ from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
 from souverix.v1 import node_pb2
 
-#: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
+#: Increment this whenever the same records produce a different summary, for example when the drift rules change.
 SUMMARY_VERSION = 11
 
-#: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
+#: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
 
-#: What a node runs: the versions and configuration hashes of its components, and the version of its policy.
+#: A node's reported component versions, configuration hashes and policy version.
 Release = tuple[ByComponent, ByComponent, str]
 
-#: Names and values, sorted.
+#: Sorted (name, value) pairs.
 Labels = tuple[tuple[str, str], ...]
 
-#: The path of what waits for a node.
+#: The field path of a node's sync debt backlog.
 BACKLOG: Final = "connectivity.sync_debt.backlog"
 
 _VERSION = FieldType.VERSION
@@ -126,7 +126,7 @@ class NodeSummary(NamedTuple):
     #: `last_seen_time` and `return_time` of the link state.
     last_seen_ms: Int64 = NEVER
     return_ms: Int64 = NEVER
-    #: Messages wait at the node, by its link state.
+    #: True if the link state shows that the node has buffered messages.
     has_backlog: bool = False
     phase: Annotated[EnumNumber, Field("lifecycle.phase", "phase display_phase")] = 0
     recorded_phase: Annotated[EnumNumber, Field("lifecycle.recorded_phase", "recorded_phase")] = 0
@@ -163,7 +163,7 @@ class NodeSummary(NamedTuple):
             per_component=True,
         ),
     ] = ("", ())
-    #: From here to `policy_updates`: the fields of `Comparison`.
+    #: The fields from here through `policy_updates` mirror `DriftComparison`.
     target_versions: Annotated[
         ByComponent,
         Field(
@@ -180,7 +180,7 @@ class NodeSummary(NamedTuple):
         str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)
     ] = ""
     drift_state: Annotated[EnumNumber, Field("drift.state")] = 0
-    #: All weights are whole numbers.
+    #: Stored as an integer, because all drift weights are integers.
     drift_score: Annotated[float, Number(np.uint32), Field("drift.score", "score")] = 0.0
     drift_severity: Annotated[EnumNumber, Field("drift.severity", "severity")] = 0
     drift_objects: Annotated[UInt16, Field("drift.drifting_object_count", "drift_objects")] = 0
@@ -202,21 +202,21 @@ class NodeSummary(NamedTuple):
     policy_updates: Annotated[UInt8, Field(f"{BACKLOG}.policy_updates", "policy_updates")] = 0
     #: When the node's override took effect or its last policy step started, whichever is later.
     desired_ms: Int64 = NEVER
-    #: When the node last applied something, by its own clock.
+    #: When the node last applied a change, according to its own clock.
     applied_ms: Int64 = NEVER
-    #: When its last report took effect.
+    #: When the node's last report took effect.
     report_ms: Int64 = NEVER
-    #: Hash of that report without its measurements.
+    #: Hash of the last report, excluding measurements.
     report_digest: Int64 = 0
-    #: Until when the last report describes the node, as `controller/fleet/twin/connectivity.py` says.
+    #: The time up to which the last report is known to be accurate (see `controller/fleet/twin/connectivity.py`).
     unchanged_until_ms: Int64 = NEVER
-    #: How far the node's clock was ahead when its last report took effect, in whole seconds away from zero.
+    #: How far the node's clock was ahead at its last report, rounded away from zero. Negative if it was behind.
     clock_ahead_s: Int32 = 0
     create_ms: Annotated[Int64, Field("create_time")] = NEVER
     update_ms: Annotated[Int64, Field("update_time")] = NEVER
     unconfirmed: Annotated[bool, Field("unconfirmed")] = False
     conflicted: Annotated[bool, Field("conflicted", compared_as=FieldType.FLAG)] = False
-    #: The node has an unresolved incident, or reports of it were dropped at some time.
+    #: True if the node has an unresolved incident, or has ever had reports dropped.
     incident: bool = False
     #: The recorded state. `Snapshot` computes whether it has expired.
     integrity: Annotated[
@@ -225,17 +225,17 @@ class NodeSummary(NamedTuple):
     attested_until_ms: Annotated[
         Int64, Field("trust.runtime_attestation.expire_time", "attested_until")
     ] = NEVER
-    #: When time alone can change the drift, as in `NodeDrift`. `sys.maxsize` means never. Few nodes have such a time,
-    #: so this is no column.
+    #: When the drift may next change without a commit, or `sys.maxsize` for never. Few nodes have such a time, so it is
+    #: not stored as a column.
     valid_until_ms: int = sys.maxsize
-    #: Serial numbers are kept as hashes, because all of them are distinct.
+    #: Serial numbers are unique, so they are hashed rather than interned.
     serial_hash: Annotated[
         Int64, Field("spec.hardware.serial", "hardware.serial", compared_as=FieldType.HASHED)
     ] = 0
     reported_serial_hash: Annotated[
         Int64, Field("inventory.hardware.serial", "reported_serial", compared_as=FieldType.HASHED)
     ] = 0
-    #: They share a column, because they mostly vary together.
+    #: The hardware fields share one interned column, because they are strongly correlated.
     hardware: Annotated[
         tuple[str, ...],
         Field("spec.hardware.batch_id", "hardware.batch_id", part=0),
@@ -244,18 +244,18 @@ class NodeSummary(NamedTuple):
         Field("inventory.firmware_version", "firmware", compared_as=_VERSION, part=3),
         Field("inventory.hardware.model", "reported_model", part=4),
     ] = ("",) * 5
-    #: The last update of a component failed, and the previous version could not be put back.
+    #: True if a component's last update failed and could not be rolled back.
     update_stuck: bool = False
-    #: The last update of a component ended without success.
+    #: True if a component's last update did not succeed.
     update_unsuccessful: bool = False
-    #: The node has refused a release, and accepted none since.
+    #: True if the node has rejected a release and has not accepted one since.
     release_rejected: bool = False
-    #: The next four are the fields of `TrustEvidence`.
+    #: The next four fields mirror `TrustEvidence`.
     doubts: UInt32 = 0
     key_storage: Annotated[EnumNumber, Field("trust.key_storage", "keys")] = 0
     issuer: str = ""
     attestation_old_ms: Int64 = 0
-    #: 255 if it is not reported. That is above every limit, so a node without a battery is never held back.
+    #: 255 if not reported. This exceeds every threshold, so a node without a battery is never blocked.
     battery_pct: Annotated[
         UInt8,
         Field(
@@ -263,32 +263,39 @@ class NodeSummary(NamedTuple):
         ),
     ] = 255
     usual_update_s: UInt16 = DEFAULT_UPDATE_S
-    #: What it reports of its components.
+    #: The components that the node reports as installed.
     installed: Annotated[
         tuple[InstalledComponent, ...],
         Field("supply_chain.components.name", "installed", compared_as=FieldType.TAGS, part=0),
     ] = ()
-    #: The outline of its assignment, from `outline_of`.
+    #: The serialized outline of the node's assignment.
     steps: bytes = b""
 
 
-COLUMNS: Final = [column for column in columns_of(NodeSummary) if column.name != "valid_until_ms"]
+COLUMNS: Final = [
+    column for column in parse_column_specs(NodeSummary) if column.name != "valid_until_ms"
+]
 
 
-def hash_of(text: str) -> int:
-    """Returns a signed 64-bit hash of a text, or 0 for an empty text."""
+def hash_text(text: str) -> int:
+    """Returns a signed 64-bit hash of a string, or 0 for the empty string."""
     digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
     return int.from_bytes(digest, signed=True) if text else 0
 
 
-def summarise(
+def summarize_node(
     facts: Facts,
     analyzer: DriftAnalyzer,
     node_at: NodeAt,
-    compare: Callable[[Bodies], tuple[Comparison, int]] | None = None,
+    compare: Callable[[Bodies], tuple[DriftComparison, int]] | None = None,
 ) -> NodeSummary:
-    """Returns the summary of an existing node. `compare` may give its comparison from the bodies of its aspects, and
-    until when it is valid.
+    """Computes the summary of an existing node.
+
+    Args:
+        facts: The replicated state to read.
+        analyzer: Computes the node's drift if `compare` is not given.
+        node_at: The node and its home domain.
+        compare: Given the node's records, returns its (possibly cached) drift comparison and that result's expiry time.
     """
     domain, subject = node_at.home.domain, node_at.subject
     values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
@@ -299,12 +306,12 @@ def summarise(
     if ACTUAL_STATE in bodies:
         clear_measurements(bodies[ACTUAL_STATE])
     if compare is not None:
-        compared, valid_until_ms = compare(bodies)
+        comparison, valid_until_ms = compare(bodies)
     else:
         drift = analyzer.drift_of(node_at)
-        compared, valid_until_ms = comparison_of(drift), drift.valid_until_ms
-    fields = _observed(facts, domain, subject, winners)
-    fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
+        comparison, valid_until_ms = summarize_drift(drift), drift.valid_until_ms
+    fields = _compute_observed_fields(facts, domain, subject, winners)
+    fields |= _copy_fields(_STEADY_READERS, bodies) | _derive_fields(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
     if NODE_ASSIGNMENT in bodies:
@@ -317,15 +324,15 @@ def summarise(
         conflicted=node_at.home.disputed or bool(find_conflicted_aspects(facts, values)),
         valid_until_ms=valid_until_ms,
         **fields,
-        **compared._asdict(),
+        **comparison._asdict(),
         **trust_evidence(facts, domain, subject, bodies)._asdict(),
     )
 
 
 def observed_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
-    """Returns the observed fields of an existing node by name, or None if it has concurrent values.
+    """Returns a node's observed fields by name, or None if the node has concurrent writes.
 
-    If only its link state and its report have changed, and `report_digest` has not, then no other field has.
+    If only the link state and report have changed, and `report_digest` is the same, all other fields are unchanged.
     """
     winners: Any = {}
     for aspect, siblings in facts.aspects(domain, subject).items():
@@ -333,16 +340,21 @@ def observed_fields(facts: StateScan, domain: str, subject: str) -> dict[str, An
             return None
         if aspect in _NODE_ASPECTS:
             winners[aspect] = siblings[0]
-    return _observed(facts, domain, subject, winners)
+    return _compute_observed_fields(facts, domain, subject, winners)
 
 
 def measured_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
-    """Returns those observed fields that follow from a node's report alone, or None unless it has exactly one.
+    """Returns the observed fields that depend only on the node's report, or None unless it has exactly one report.
 
-    If only the report is new and not older, the other observed fields stay, but those of `NOT_BEFORE_REPORT` rise.
+    If a newer report is the only change, the caller only needs these fields, and must raise the `NOT_BEFORE_REPORT`
+    fields to the report time.
     """
     siblings = facts.aspects(domain, subject).get(ACTUAL_STATE, ())
-    return _measured(facts, domain, subject, siblings[0]) if len(siblings) == 1 else None
+    return (
+        _compute_measured_fields(facts, domain, subject, siblings[0])
+        if len(siblings) == 1
+        else None
+    )
 
 
 #: Observed fields that are the later of `report_ms` and a time that does not depend on the report.
@@ -356,8 +368,8 @@ _READ_ASPECTS = frozenset({
 })  # fmt: skip
 
 
-#: The aspects that are parts of `souverix.v1.Node` as they are, by their path in it.
-_PARTS: Final[dict[str, Aspect]] = {
+#: The aspects that are embedded unchanged in `souverix.v1.Node`, by path prefix.
+_ASPECTS_BY_PREFIX: Final[dict[str, Aspect]] = {
     "spec.": NODE_SPEC,
     "desired_state.": DESIRED_STATE,
     "actual_state.": ACTUAL_STATE,
@@ -369,12 +381,12 @@ _PARTS: Final[dict[str, Aspect]] = {
 _Reader = tuple[str, Aspect, Callable[[Any], Any]]
 
 
-def _reader(field: Field) -> _Reader:
-    """Returns the column of a copied field, its aspect, and a function that reads it from a value of that aspect."""
-    (prefix,) = (prefix for prefix in _PARTS if field.path.startswith(prefix))
+def _build_reader(field: Field) -> _Reader:
+    """Returns (column name, source aspect, getter) for a copied field."""
+    (prefix,) = (prefix for prefix in _ASPECTS_BY_PREFIX if field.path.startswith(prefix))
     path = field.path.removeprefix(prefix)
     if not field.descriptor.has_presence and field.at_most is None:
-        return field.column, _PARTS[prefix], attrgetter(path)
+        return field.column, _ASPECTS_BY_PREFIX[prefix], attrgetter(path)
     *parents, name = path.split(".")
 
     def read(body: Any) -> Any:
@@ -384,7 +396,7 @@ def _reader(field: Field) -> _Reader:
         value = getattr(message, name)
         return value if field.at_most is None else min(value, field.at_most)
 
-    return field.column, _PARTS[prefix], read
+    return field.column, _ASPECTS_BY_PREFIX[prefix], read
 
 
 def _is_observed(field: Field) -> bool:
@@ -392,13 +404,13 @@ def _is_observed(field: Field) -> bool:
 
 
 _COPIED: Final = [field for column in COLUMNS for field in column.fields if field.copied]
-_STEADY_READERS: Final = [_reader(field) for field in _COPIED if not _is_observed(field)]
-_OBSERVED_READERS: Final = [_reader(field) for field in _COPIED if _is_observed(field)]
+_STEADY_READERS: Final = [_build_reader(field) for field in _COPIED if not _is_observed(field)]
+_OBSERVED_READERS: Final = [_build_reader(field) for field in _COPIED if _is_observed(field)]
 _MEASURED_READERS: Final = [
     (n, read) for n, aspect, read in _OBSERVED_READERS if aspect == ACTUAL_STATE
 ]
 
-#: The observed fields with their defaults: the copied ones, and those that `_measured` and `_observed` derive.
+#: Default values of all observed fields, both copied and derived.
 _OBSERVED: Final = {
     name: NodeSummary._field_defaults[name]
     for name in (
@@ -409,14 +421,14 @@ _OBSERVED: Final = {
 }
 
 
-def _copied(readers: list[_Reader], bodies: Bodies) -> dict[str, Any]:
+def _copy_fields(readers: list[_Reader], bodies: Bodies) -> dict[str, Any]:
     return {column: read(bodies[aspect]) for column, aspect, read in readers if aspect in bodies}
 
 
-def _derived(bodies: Bodies) -> dict[str, Any]:
+def _derive_fields(bodies: Bodies) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
-    incident, attested = bodies.get(RECONNECT_INCIDENT), bodies.get(ATTESTATION)
+    incident, attestation = bodies.get(RECONNECT_INCIDENT), bodies.get(ATTESTATION)
     existence = bodies.get(EXISTENCE)
     if existence is not None and existence.HasField("time"):
         fields["create_ms"] = existence.time.ToMilliseconds()
@@ -426,53 +438,61 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
     component_type = spec.component_type if spec is not None else ""
     if (desired := bodies.get(DESIRED_STATE)) is not None:
         fields["declared"] = desired.policy, target_versions(desired, component_type, actual)
-    registered = (spec or NODE_SPEC.message()).hardware
+    declared_hardware = (spec or NODE_SPEC.message()).hardware
     inventory = bodies.get(INVENTORY) or INVENTORY.message()
-    fields["reported_serial_hash"] = hash_of(inventory.hardware.serial)
+    fields["reported_serial_hash"] = hash_text(inventory.hardware.serial)
     fields["hardware"] = (
-        registered.batch_id,
-        registered.model,
-        registered.manufacturing_origin,
+        declared_hardware.batch_id,
+        declared_hardware.model,
+        declared_hardware.manufacturing_origin,
         inventory.firmware_version,
         inventory.hardware.model,
     )
     if spec is not None:
         fields["tags"] = tuple(sorted(set(spec.tags)))
         fields["labels"] = tuple(sorted(spec.labels.items()))
-        fields["serial_hash"] = hash_of(spec.hardware.serial)
+        fields["serial_hash"] = hash_text(spec.hardware.serial)
     if actual is not None:
-        fields["release"] = _release(actual, component_type)
+        fields["release"] = _reported_release(actual, component_type)
         fields["installed"] = list_installed_components(actual)
         if actual.HasField("last_applied_time"):
             fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
         if actual.components:
             fields["usual_update_s"] = estimate_update_s(actual)
-            last = {update.state for each in actual.components for update in each.updates[:1]}
-            fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in last
-            fields["update_unsuccessful"] = not last.isdisjoint(UNSUCCESSFUL_STATES)
+            latest_states = {
+                update.state for component in actual.components for update in component.updates[:1]
+            }
+            fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in latest_states
+            fields["update_unsuccessful"] = not latest_states.isdisjoint(UNSUCCESSFUL_STATES)
             fields["release_rejected"] = any(
-                each.verification.HasField("rejected") for each in actual.components
+                component.verification.HasField("rejected") for component in actual.components
             )
     if DROPPED_REPORTS in bodies or (
         incident is not None and not incident.HasField("resolve_time")
     ):
         fields["incident"] = True
-    if attested is not None:
-        fields["integrity"] = int(recorded_integrity(attested))
-        if attested.HasField("expire_time"):
-            fields["attested_until_ms"] = attested.expire_time.ToMilliseconds()
+    if attestation is not None:
+        fields["integrity"] = int(recorded_integrity(attestation))
+        if attestation.HasField("expire_time"):
+            fields["attested_until_ms"] = attestation.expire_time.ToMilliseconds()
     return fields
 
 
-def _release(actual: node_pb2.ActualState, component_type: str) -> Release:
+def _reported_release(actual: node_pb2.ActualState, component_type: str) -> Release:
     viewed = viewed_component(component_type, actual)
     versions = reported_versions(component_type, actual)
-    hashes = {each.name: each.config_hash for each in actual.components if each.config_hash}
+    hashes = {
+        component.name: component.config_hash
+        for component in actual.components
+        if component.config_hash
+    }
     return versions, by_component(hashes, viewed), actual.policy_version
 
 
-def _measured(facts: Facts, domain: str, subject: str, write: Write) -> dict[str, Any]:
-    """Returns the fields that follow from a report alone. It may read only measurements: the rest is not checked."""
+def _compute_measured_fields(
+    facts: Facts, domain: str, subject: str, write: Write
+) -> dict[str, Any]:
+    """Computes the fields that depend only on a report. Only read measurements here; the rest is not validated."""
     report = write.unchecked_body()
     remove_invalid_measurements(report)
     fields = {column: read(report) for column, read in _MEASURED_READERS}
@@ -484,17 +504,22 @@ def _measured(facts: Facts, domain: str, subject: str, write: Write) -> dict[str
     return fields
 
 
-def _observed(facts: Facts, domain: str, subject: str, winners: Winners) -> dict[str, Any]:
-    """Returns the observed fields. One that depends on the report is from `_measured`, or in `NOT_BEFORE_REPORT`."""
+def _compute_observed_fields(
+    facts: Facts, domain: str, subject: str, winners: Winners
+) -> dict[str, Any]:
+    """Computes the observed fields.
+
+    Any field that depends on the report must come from `_compute_measured_fields` or be listed in `NOT_BEFORE_REPORT`.
+    """
     fields = dict(_OBSERVED)
     link_write, report_write = winners.get(LINK_STATE), winners.get(ACTUAL_STATE)
     link = None if link_write is None else link_write.body()
     if report_write is not None:
-        fields |= _measured(facts, domain, subject, report_write)
+        fields |= _compute_measured_fields(facts, domain, subject, report_write)
         fields["unchanged_until_ms"] = unchanged_until_ms(link, fields["report_ms"])
     if link is not None:
         bodies: Any = {LINK_STATE: link}
-        fields |= _copied(_OBSERVED_READERS, bodies)
+        fields |= _copy_fields(_OBSERVED_READERS, bodies)
         since_ms = optional_ms(link, "since")
         if since_ms is None:
             since_ms = effective_ms(facts, Key(domain, subject, LINK_STATE), winners[LINK_STATE])
@@ -509,7 +534,7 @@ def _observed(facts: Facts, domain: str, subject: str, winners: Winners) -> dict
 
 
 def _seconds_ahead(reported_ms: int, effective_at_ms: int) -> int:
-    """Returns the difference in seconds, rounded away from zero, and limited to what a column holds."""
+    """Returns the clock skew in seconds, rounded away from zero and clamped to the column's range."""
     ahead_ms = reported_ms - effective_at_ms
     seconds = -(-abs(ahead_ms) // 1000)
     return min(seconds, MAX_AHEAD_S) * (1 if ahead_ms > 0 else -1)

@@ -1,4 +1,4 @@
-"""Brings rows up to date after measurements, link states or the progress of steps, without reading whole nodes."""
+"""Updates rows for new measurements, link states and assignment progress, without reading nodes in full."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ASSIGNMENT
 from federation.events.identifiers import Aspect
 from federation.state.scan import StateScan
 
-#: The aspects for which `observe_rows` may be enough.
-CHANGE_OF: Final[Mapping[Aspect, Change]] = {
+#: The aspects that `observe_rows` can handle, and the kind of change that each represents.
+CHANGE_BY_ASPECT: Final[Mapping[Aspect, Change]] = {
     ACTUAL_STATE: Change.MEASUREMENTS,
     LINK_STATE: Change.FACTS,
     NODE_ASSIGNMENT: Change.PROGRESS,
@@ -29,11 +29,19 @@ _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest
 def observe_rows(
     columns: NodeColumns, facts: StateScan, subjects: list[str], change: Change
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Updates the rows of nodes that have a new report (MEASUREMENTS), a new link state (FACTS), new steps
-    (PROGRESS), or several of these. Returns these rows, and the nodes that must be read in full instead.
+    """Updates the observed fields of the given nodes.
+
+    Args:
+        columns: The node table to update.
+        facts: The replicated state to read.
+        subjects: The nodes that have changed, as "nodes/ID".
+        change: Any combination of a new report (MEASUREMENTS), link state (FACTS) and assignment progress (PROGRESS).
+
+    Returns:
+        The updated rows, and the subjects that need a full read instead.
     """
     has_report, has_steps = Change.MEASUREMENTS in change, Change.PROGRESS in change
-    fields_of = measured_fields if change is Change.MEASUREMENTS else observed_fields
+    read_fields = measured_fields if change is Change.MEASUREMENTS else observed_fields
     domains = columns.values["domain"].values
     codes, present, conflicted, has_limits, digests, report_ms = map(columns.column, _READ_COLUMNS)
     updated: dict[int, dict[str, Any]] = {}
@@ -45,8 +53,8 @@ def observe_rows(
             continue
         try:
             domain = domains[codes[row]]
-            progress = _progress(columns, row, facts, domain, subject) if has_steps else {}
-            fields = None if progress is None else fields_of(facts, domain, subject)
+            progress = _read_progress(columns, row, facts, domain, subject) if has_steps else {}
+            fields = None if progress is None else read_fields(facts, domain, subject)
             if fields and progress:
                 fields |= progress
         except Exception:  # noqa: BLE001 the full read meets it again, and logs it
@@ -68,10 +76,10 @@ def observe_rows(
     return rows, to_read
 
 
-def _progress(
+def _read_progress(
     columns: NodeColumns, row: int, facts: StateScan, domain: str, subject: str
 ) -> dict[str, Any] | None:
-    """Returns the field of a node's steps, or None if its pins may have changed."""
+    """Returns the updated "steps" field, or None if the node's pinned revisions may have changed too."""
     before = columns.values["steps"].values[columns.column("steps").item(row)]
     after = outline_of(assignment_of(facts, domain, subject))
     return {"steps": after} if has_only_progressed(before, after) else None

@@ -1,6 +1,7 @@
-"""Orders a list of nodes (`order_by`, AIP-132) and returns it in pages, without sorting all rows.
+"""Sorts and paginates node lists (`order_by`, AIP-132) without sorting all rows.
 
-A page token holds the values of the last row. So it stays valid if rows are added or removed.
+Pagination is keyset-based: a page token contains the sort values of the last row, so it stays valid when rows are added
+or removed.
 """
 
 from __future__ import annotations
@@ -15,38 +16,38 @@ import numpy.typing as npt
 
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED
-from controller.readmodel.fields import FIELD_NAMES, field_of
+from controller.readmodel.fields import FIELD_NAMES, resolve_field
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 from souverix.versions import prerelease_key, read_version
 
-#: Fields in one order. More fields would have no effect in practice.
+#: Maximum number of sort fields. Further fields would rarely affect the order.
 MAX_FIELDS: Final = 4
 
-#: Longest `order_by`, in bytes.
+#: Maximum length of `order_by`.
 MAX_ORDER_BYTES: Final = 512
 
-#: Rows checked at a time when the list is ordered by id.
-CHUNK: Final = 65_536
+#: Number of rows to scan at a time when sorting by ID.
+SCAN_BATCH_SIZE: Final = 65_536
 
-#: The values that a row is ordered by, followed by its id.
+#: A row's sort values, followed by its ID.
 Cursor = list[Any]
 
-_UNORDERED: Final = (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED, FieldType.SEARCH)
+_UNSORTABLE_TYPES: Final = (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED, FieldType.SEARCH)
 
 _Mask = npt.NDArray[np.bool_]
 _Rows = npt.NDArray[np.int64]
 
 
 class OrderField(NamedTuple):
-    """One field of an order."""
+    """A sort field and its direction."""
 
     field: Field
     descending: bool
 
 
 def parse_order(text: str) -> tuple[OrderField, ...]:
-    """Parses an `order_by`. Rows that are equal in all fields are ordered by id. Raises `InvalidWrite`."""
+    """Parses an `order_by` string. Ties are always broken by ID. Raises `InvalidWrite` if the string is invalid."""
     if len(text.encode()) > MAX_ORDER_BYTES:
         raise InvalidWrite(f"order_by is longer than {MAX_ORDER_BYTES} bytes", field="order_by")
     order = []
@@ -55,43 +56,45 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
         descending = len(words) == 2 and words[1].lower() == "desc"
         if len(words) != 1 and not descending:
             raise InvalidWrite(
-                f'order_by: expected a field, or a field and "desc", not {part.strip()[:80]!r}',
+                f'order_by: expected "FIELD" or "FIELD desc", got {part.strip()[:80]!r}',
                 field="order_by",
             )
-        field, _ = field_of(tuple(words[0].split("."))) or (None, "")
-        if field is None or field.type in _UNORDERED:
+        field, _ = resolve_field(tuple(words[0].split("."))) or (None, "")
+        if field is None or field.type in _UNSORTABLE_TYPES:
             raise InvalidWrite(
-                f"order_by: {words[0][:80]!r} is not a sortable field; the fields are {FIELD_NAMES} without tags, "
-                "labels, search, hardware.serial and reported_serial",
+                f"order_by: {words[0][:80]!r} is not a sortable field; use any of the following "
+                f"except tags, labels, search, hardware.serial and reported_serial: {FIELD_NAMES}",
                 field="order_by",
             )
         if field.column in ("synced_ms", "stale_ms"):
-            # Both grow between two pages while a node is linked.
+            # These values change between pages as time passes, so sort by the stored timestamp instead.
             descending ^= field.column == "stale_ms"
             field = replace(field, column="unchanged_until_ms")
         order.append(OrderField(field, descending))
         if field.type is FieldType.ID:
             break
     if len(order) > MAX_FIELDS:
-        raise InvalidWrite(f"order_by names more than {MAX_FIELDS} fields", field="order_by")
+        raise InvalidWrite(f"order_by has more than {MAX_FIELDS} fields", field="order_by")
     return tuple(order)
 
 
 def next_rows(
     snapshot: Snapshot, mask: _Mask, order: tuple[OrderField, ...], after: Cursor | None, limit: int
 ) -> _Rows:
-    """Returns at most `limit` of the rows that `mask` selects, in order, starting behind the cursor `after`."""
+    """Returns up to `limit` of the rows that `mask` selects, sorted by `order` and following the cursor `after`."""
     descending = bool(order) and order[-1].field.type is FieldType.ID and order[-1].descending
-    keys = [each for each in order if each.field.type is not FieldType.ID]
+    keys = [key for key in order if key.field.type is not FieldType.ID]
     if not keys:
-        return _by_id(snapshot, mask, after[-1] if after else None, limit, descending=descending)
-    columns = [_sort_key(snapshot, each) for each in keys]
+        return _page_by_id(
+            snapshot, mask, after[-1] if after else None, limit, descending=descending
+        )
+    columns = [_sort_key(snapshot, key) for key in keys]
     if after is not None:
         mask = mask & _after_cursor(snapshot, columns, keys, after, descending=descending)
-    return _select(snapshot, mask, columns, limit, descending=descending)
+    return _select_top_rows(snapshot, mask, columns, limit, descending=descending)
 
 
-def cursor_of(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) -> Cursor:
+def build_cursor(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) -> Cursor:
     """Returns the cursor of a row, for a page token."""
     rows = np.array([row])
     cursor: Cursor = []
@@ -99,43 +102,43 @@ def cursor_of(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) -> Cu
         if field.type is not FieldType.ID:
             value = snapshot.column(field.column, rows)[0].item()
             cursor.append(
-                _value(snapshot, field, value) if field.column in snapshot.columns.values else value
+                _decode_value(snapshot, field, value)
+                if field.column in snapshot.columns.values
+                else value
             )
     return [*cursor, snapshot.columns.ids.id_of(row)]
 
 
 def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
-    """Parses the cursor in a page token. Raises `InvalidWrite` if it does not belong to this order."""
+    """Parses the cursor in a page token. Raises `InvalidWrite` if it is malformed or does not match `order`."""
     try:
         cursor = json.loads(encoded)
     except ValueError:
         cursor = None
-    keys = [each.field for each in order if each.field.type is not FieldType.ID]
+    keys = [key.field for key in order if key.field.type is not FieldType.ID]
     if (
         not isinstance(cursor, list)
         or len(cursor) != len(keys) + 1
         or not isinstance(cursor[-1], str)
         or not cursor[-1].isascii()
-        or not all(map(_is_value, keys, cursor))
+        or not all(map(_is_valid_cursor_value, keys, cursor))
     ):
-        raise InvalidWrite(
-            "page_token was not issued by this service; begin again without it", field="page_token"
-        )
+        raise InvalidWrite("invalid page_token; restart the list without it", field="page_token")
     return cursor
 
 
-def _is_value(field: Field, value: Any) -> bool:
+def _is_valid_cursor_value(field: Field, value: Any) -> bool:
     if field.column in INTERNED:
         return isinstance(value, str)
     return isinstance(value, int | float) and NEVER <= value < -NEVER
 
 
-def _value(snapshot: Snapshot, field: Field, code: int) -> Any:
+def _decode_value(snapshot: Snapshot, field: Field, code: int) -> Any:
     value = snapshot.columns.values[field.column].values[code]
     return field.value_in(value)
 
 
-def _by_id(
+def _page_by_id(
     snapshot: Snapshot, mask: _Mask, after: str | None, limit: int, *, descending: bool
 ) -> _Rows:
     ids = snapshot.columns.ids
@@ -147,8 +150,8 @@ def _by_id(
         remaining = order[ids.position_after(after) :] if after is not None else order
     chunks: list[npt.NDArray[np.int32]] = []
     count = 0
-    for start in range(0, len(remaining), CHUNK):
-        chunk = remaining[start : start + CHUNK]
+    for start in range(0, len(remaining), SCAN_BATCH_SIZE):
+        chunk = remaining[start : start + SCAN_BATCH_SIZE]
         hits = chunk[mask[chunk]][: limit - count]
         chunks.append(hits)
         count += len(hits)
@@ -158,7 +161,7 @@ def _by_id(
 
 
 def _sort_key(snapshot: Snapshot, order_field: OrderField) -> npt.NDArray[Any]:
-    """Returns a number for each row. The smallest number comes first in the order."""
+    """Returns a numeric sort key for every row. Smaller keys sort first."""
     values = snapshot.column(order_field.field.column)
     if order_field.field.column in snapshot.columns.values:
         values = _ranks(snapshot, order_field.field)[0][values]
@@ -167,17 +170,17 @@ def _sort_key(snapshot: Snapshot, order_field: OrderField) -> npt.NDArray[Any]:
 
 
 def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
-    """Returns the rank of each code among the distinct values, and the sorted keys of the values."""
+    """Returns the sort rank of each interned code, and the sorted list of distinct sort keys."""
     values = snapshot.columns.values[field.column].values
     keys = [_value_key(field, field.value_in(v)) for v in values]
     ordered = sorted(set(keys))
     rank = {key: number for number, key in enumerate(ordered)}
-    # Ranks are doubled, so that a missing value can have a rank between two others.
+    # Ranks are doubled, so that a cursor value that is not in the column can fall between two ranks.
     return np.array([2 * rank[key] for key in keys], np.int64), ordered
 
 
 def _value_key(field: Field, value: str) -> Any:
-    """Returns the sort key of a value. Versions sort by precedence, after texts that are no versions."""
+    """Returns the sort key for a string. Versions sort by precedence, after strings that are not valid versions."""
     if field.type is not FieldType.VERSION:
         return value
     version = read_version(value)
@@ -208,13 +211,13 @@ def _after_cursor(
     for column, order_field, value in zip(
         reversed(columns), reversed(keys), reversed(after[:-1]), strict=True
     ):
-        limit = _limit(snapshot, order_field, value)
-        mask = (column > limit) | ((column == limit) & mask)
+        cursor_key = _cursor_sort_key(snapshot, order_field, value)
+        mask = (column > cursor_key) | ((column == cursor_key) & mask)
     return mask
 
 
-def _limit(snapshot: Snapshot, order_field: OrderField, value: Any) -> Any:
-    """Returns the sort key of a value."""
+def _cursor_sort_key(snapshot: Snapshot, order_field: OrderField, value: Any) -> Any:
+    """Converts a cursor value to a numeric key that is comparable with the results of `_sort_key`."""
     if order_field.field.column in snapshot.columns.values:
         _, ordered = _ranks(snapshot, order_field.field)
         key = _value_key(order_field.field, value)
@@ -223,7 +226,7 @@ def _limit(snapshot: Snapshot, order_field: OrderField, value: Any) -> Any:
     return -max(value, NEVER + 1) if order_field.descending else value
 
 
-def _select(
+def _select_top_rows(
     snapshot: Snapshot,
     mask: _Mask,
     columns: list[npt.NDArray[Any]],
@@ -231,28 +234,31 @@ def _select(
     *,
     descending: bool,
 ) -> _Rows:
-    """Returns the first rows by several keys. Takes all rows below the key of the last wanted row. From those equal to
-    it, takes the first by the remaining keys.
+    """Returns the first `max_rows` rows in multi-key order, using a partial sort.
+
+    Rows whose first key is below the cutoff are all included. Ties at the cutoff are resolved recursively.
     """
     if not columns:
-        return _by_id(snapshot, mask, None, max_rows, descending=descending)
+        return _page_by_id(snapshot, mask, None, max_rows, descending=descending)
     rows = np.flatnonzero(mask)
     key = columns[0][rows]
     if len(rows) > max_rows:
-        limit = np.partition(key, max_rows - 1)[max_rows - 1]
-        below = rows[key < limit]
+        cutoff = np.partition(key, max_rows - 1)[max_rows - 1]
+        leading_rows = rows[key < cutoff]
         tied = np.zeros_like(mask)
-        tied[rows[key == limit]] = True
+        tied[rows[key == cutoff]] = True
         return np.concatenate(
             [
-                _sorted(snapshot, below, columns, descending=descending),
-                _select(snapshot, tied, columns[1:], max_rows - len(below), descending=descending),
+                _sort_rows(snapshot, leading_rows, columns, descending=descending),
+                _select_top_rows(
+                    snapshot, tied, columns[1:], max_rows - len(leading_rows), descending=descending
+                ),
             ]
         )
-    return _sorted(snapshot, rows, columns, descending=descending)
+    return _sort_rows(snapshot, rows, columns, descending=descending)
 
 
-def _sorted(
+def _sort_rows(
     snapshot: Snapshot, rows: _Rows, columns: list[npt.NDArray[Any]], *, descending: bool
 ) -> _Rows:
     by_id = np.argsort(snapshot.columns.ids.column(rows), kind="stable")

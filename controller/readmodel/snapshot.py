@@ -1,4 +1,4 @@
-"""The columns at one moment. Computes the values that depend on the time or on which controllers are reachable."""
+"""A view of the node columns that adds values which depend on the current time or on controller reachability."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, NodeColumns, Rows
 from controller.readmodel.totals import UPDATES
-from controller.readmodel.trust_scores import doubts_in, scores_of
+from controller.readmodel.trust_scores import compute_trust_findings, compute_trust_scores
 from souverix.v1 import drift_pb2, node_pb2
 
 ALL_ROWS = slice(None)
 
-#: In place of a compliance score. It is above all, so the worst nodes come first in an order.
+#: Sentinel for nodes without a compliance score. It exceeds every real score, so these nodes sort last.
 NO_COMPLIANCE_SCORE = 2.0
 
-#: In place of a number of rollouts.
+#: Sentinel for an unknown number of pending rollouts.
 NOT_COUNTED = -1
 
 
 def is_one_of(column: Column, values: Collection[int]) -> npt.NDArray[np.bool_]:
-    """Like `np.isin`. For a few values, it takes a fraction of the time."""
+    """Equivalent to `np.isin`, but much faster for a small number of values."""
     mask = np.zeros(len(column), np.bool_)
     for value in values:
         mask |= column == int(value)
@@ -37,8 +37,9 @@ def is_one_of(column: Column, values: Collection[int]) -> npt.NDArray[np.bool_]:
 
 
 class Snapshot:
-    """The columns at `now_ms`, in milliseconds since the epoch. `unreachable_since_ms` maps the domains whose
-    controllers are unreachable to the time since when.
+    """The node columns as of `now_ms`, in milliseconds since the epoch.
+
+    `unreachable_since_ms` maps each domain with an unreachable controller to the time when contact was lost.
     """
 
     def __init__(
@@ -51,9 +52,9 @@ class Snapshot:
         }
 
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
-        """Returns a column of `NodeColumns`, or one that depends on the time or on unreachable controllers."""
+        """Returns the selected rows of a stored or computed column."""
         if name == "trust":
-            return self._all_scores if rows is ALL_ROWS else scores_of(self.doubts(rows))
+            return self._all_scores if rows is ALL_ROWS else compute_trust_scores(self.doubts(rows))
         if name == "integrity":
             return self._integrity(rows)
         if name == "urgency":
@@ -68,7 +69,7 @@ class Snapshot:
                 rules > 0, (rules - violations) / np.maximum(rules, 1), NO_COMPLIANCE_SCORE
             )
         if name == "pending_updates":
-            return np.asarray(sum(self.column(each, rows).astype(np.int32) for each in UPDATES))
+            return np.asarray(sum(self.column(kind, rows).astype(np.int32) for kind in UPDATES))
         if name == "pending_rollouts":
             return self._all_pending if rows is ALL_ROWS else self._pending_rollouts(rows)
         if name == "synced_ms":
@@ -91,26 +92,37 @@ class Snapshot:
         return self.columns.column(name, rows)
 
     def doubts(self, rows: Rows) -> Column:
-        """Returns what speaks against the nodes, as `controller/fleet/trust_score.py` says."""
-        return doubts_in(self.columns, rows, self._unchanged_until_ms(rows), self.now_ms)
+        """Returns each node's bitmask of findings that lower its trust score (see
+        `controller/fleet/trust_score.py`).
+        """
+        return compute_trust_findings(
+            self.columns, rows, self._unchanged_until_ms(rows), self.now_ms
+        )
 
     @cached_property
     def _all_scores(self) -> Column:
-        """Cached, because a filter can name the score many times."""
-        return scores_of(self.doubts(ALL_ROWS))
+        """The trust scores of all nodes. Cached, because a filter can reference the score several times."""
+        return compute_trust_scores(self.doubts(ALL_ROWS))
 
     @cached_property
     def _all_pending(self) -> Column:
         return self._pending_rollouts(ALL_ROWS)
 
     def _pending_rollouts(self, rows: Rows) -> Column:
-        numbers, count = np.arange(len(self.columns))[rows], self.columns.pending_rollouts
-        return count(numbers, self.now_ms) if count else np.full(len(numbers), NOT_COUNTED)
+        row_indexes, count_pending = (
+            np.arange(len(self.columns))[rows],
+            self.columns.pending_rollouts,
+        )
+        return (
+            count_pending(row_indexes, self.now_ms)
+            if count_pending
+            else np.full(len(row_indexes), NOT_COUNTED)
+        )
 
     def in_stages(
         self, stages: Collection[LifecycleStage], rows: Rows = ALL_ROWS
     ) -> npt.NDArray[np.bool_]:
-        """Returns which nodes are in one of some stages of the lifecycle."""
+        """Returns a mask of the nodes that are in any of the given lifecycle stages."""
         phases = [stage.phase for stage in stages if not stage.state]
         states = self.columns.values["lifecycle_state"].existing_codes(
             stage.state for stage in stages
@@ -129,12 +141,14 @@ class Snapshot:
         return since
 
     def _unreachable_since_ms(self, rows: Rows) -> Column:
-        """Returns since when the nodes' connectivity is unknown. `NEVER` for nodes that were never heard."""
-        heard = self.columns.column("mode_since_ms", rows)
+        """Returns when each node's controller became unreachable, or `NEVER` if it is reachable or the node has never
+        connected.
+        """
+        mode_since_ms = self.columns.column("mode_since_ms", rows)
         if not self._unreachable_domains:
-            return np.full(len(heard), NEVER, np.int64)
+            return np.full(len(mode_since_ms), NEVER, np.int64)
         since = self._since_by_code[self.columns.column("domain", rows)]
-        return np.where(heard == NEVER, NEVER, since)
+        return np.where(mode_since_ms == NEVER, NEVER, since)
 
     def _mode(self, rows: Rows, *, last_known: bool) -> Column:
         mode = self.columns.column("mode", rows)
@@ -145,9 +159,9 @@ class Snapshot:
         return modes
 
     def _urgency(self, rows: Rows) -> Column:
-        """Returns the rank of the worst thing about each node, as docs/reference/queries.md lists them."""
+        """Ranks each node by its most severe problem, as listed in docs/reference/queries.md."""
         mode, health = self.column("mode", rows), self.column("health", rows)
-        worst_last = (
+        problems_by_severity = (
             mode != int(Mode.LIVE),
             self.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
             (health == node_pb2.RUNTIME_HEALTH_DEGRADED)
@@ -156,13 +170,13 @@ class Snapshot:
             health == node_pb2.RUNTIME_HEALTH_FAILED,
         )
         urgency = np.zeros(len(mode), np.uint8)
-        for rank, applies in enumerate(worst_last, 1):
+        for rank, applies in enumerate(problems_by_severity, 1):
             urgency[applies] = rank
         urgency[self.in_stages((LifecycleStage.RETIRED,), rows)] = 0
         return urgency
 
     def _integrity(self, rows: Rows) -> Column:
-        """Returns the recorded integrity, but EXPIRED where a verification has expired since."""
+        """Returns each node's integrity state, reporting EXPIRED for attestations that are past their expiry."""
         recorded = self.columns.column("integrity", rows)
         until = self.columns.column("attested_until_ms", rows)
         has_expired = (recorded == Integrity.VERIFIED) & (until <= self.now_ms)
@@ -172,7 +186,7 @@ class Snapshot:
         return integrity
 
     def _unchanged_until_ms(self, rows: Rows) -> Column:
-        """Returns until when the last reports describe the nodes; a time in the future if they still do."""
+        """Returns the time up to which each node's last report is accurate. A future time means that it still is."""
         until = self.columns.column("unchanged_until_ms", rows)
         if not self._unreachable_domains:
             return until
@@ -181,15 +195,15 @@ class Snapshot:
         return capped
 
     def _behind_ms(self, rows: Rows) -> Column:
-        """Returns `sync_debt.behind` as it follows from the recorded link state; `NEVER` where that does not tell."""
+        """Derives `sync_debt.behind` from the recorded link state. The value is `NEVER` if it cannot be determined."""
         mode, seen_ms = self.columns.column("mode", rows), self.column("last_seen_ms", rows)
         is_linked = is_one_of(mode, (Mode.LIVE, Mode.DELAYED))
-        is_away = ~is_linked & ~is_one_of(mode, (Mode.RETURNING, Mode.REPLAYING))
-        away_ms = self.now_ms - np.clip(seen_ms, 0, self.now_ms)
-        behind: Column = np.where(is_away & (seen_ms != NEVER), away_ms, NEVER)
-        cut_ms = self._unreachable_since_ms(rows)[is_linked]
+        is_offline = ~is_linked & ~is_one_of(mode, (Mode.RETURNING, Mode.REPLAYING))
+        offline_ms = self.now_ms - np.clip(seen_ms, 0, self.now_ms)
+        behind: Column = np.where(is_offline & (seen_ms != NEVER), offline_ms, NEVER)
+        unreachable_ms = self._unreachable_since_ms(rows)[is_linked]
         behind[is_linked] = np.where(
-            cut_ms == NEVER, 0, self.now_ms - np.clip(cut_ms, 0, self.now_ms)
+            unreachable_ms == NEVER, 0, self.now_ms - np.clip(unreachable_ms, 0, self.now_ms)
         )
         behind[self.column("has_backlog", rows)] = NEVER
         return behind
@@ -197,7 +211,7 @@ class Snapshot:
     def _stale_ms(self, rows: Rows) -> Column:
         report = self._unchanged_until_ms(rows)
         stale: npt.NDArray[Any] = np.clip(report, 0, self.now_ms)
-        # In place, because without temporary arrays a million rows take an eighth of the time.
+        # Subtract in place. Avoiding temporary arrays is eight times faster for a million rows.
         np.subtract(self.now_ms, stale, out=stale)
         stale[report == NEVER] = NEVER
         return stale

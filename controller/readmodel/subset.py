@@ -1,4 +1,4 @@
-"""Totals over any set of nodes. Unlike those of whole domains, they are counted for each answer."""
+"""Totals for an arbitrary set of nodes. Unlike per-domain totals, these are computed for each request."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import numpy.typing as npt
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.totals import DISTRIBUTIONS, ENUMS, SUMMED, Totals
 
-#: Rows that are counted before other tasks may run. This takes a few milliseconds.
+#: Number of rows to count before yielding to other tasks. A slice takes a few milliseconds.
 ROWS_PER_SLICE = 4096
 
 
-class Subset:
-    """Some rows, with the part of `NodeColumns` that summaries read. `subset_of` makes one."""
+class NodeSubset:
+    """A selection of rows, with the part of the `NodeColumns` interface that summaries use. See `build_subset`."""
 
     def __init__(self, columns: NodeColumns, rows: npt.NDArray[np.int64], totals: Totals) -> None:
         self._columns, self._rows = columns, rows
@@ -25,17 +25,17 @@ class Subset:
         return len(self._rows)
 
     def column(self, name: str) -> Column:
-        """Returns these rows of a column."""
+        """Returns a column, restricted to the selected rows."""
         return self._columns.column(name, self._rows)
 
     def domains(self) -> list[str]:
-        """Returns the domains in which these nodes live."""
+        """Returns the domains of the selected nodes."""
         names = self.values["domain"].values
         return [names[code] for code in np.flatnonzero(np.bincount(self.column("domain")))]
 
 
-async def subset_of(columns: NodeColumns, mask: npt.NDArray[np.bool_]) -> Subset:
-    """Counts the nodes that a mask selects."""
+async def build_subset(columns: NodeColumns, mask: npt.NDArray[np.bool_]) -> NodeSubset:
+    """Builds a subset of the nodes that `mask` selects, and computes its totals."""
     rows, totals = np.flatnonzero(mask), Totals()
     interned = {name: interner.values for name, interner in columns.values.items()}
     for start in range(0, len(rows), ROWS_PER_SLICE):
@@ -43,4 +43,4 @@ async def subset_of(columns: NodeColumns, mask: npt.NDArray[np.bool_]) -> Subset
         values = {name: columns.column(name, part) for name in (*ENUMS, *SUMMED, *DISTRIBUTIONS)}
         totals.count_many(columns.column("domain", part), values, interned, 1, whole=True)
         await asyncio.sleep(0)
-    return Subset(columns, rows, totals)
+    return NodeSubset(columns, rows, totals)

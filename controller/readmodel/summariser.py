@@ -1,4 +1,4 @@
-"""Summarises many nodes, with one comparison for those that are equal."""
+"""Summarises nodes, sharing one drift comparison between equivalent nodes."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import NodeAt
 from controller.readmodel.drift_cache import (
     UNSHARED,
-    Basis,
-    Comparison,
-    Comparisons,
+    ComparisonCache,
     DomainInputsCache,
-    comparison_of,
-    inputs_of,
+    DriftComparison,
+    RowInputs,
+    digest_node_inputs,
+    summarize_drift,
 )
-from controller.readmodel.node_summary import NodeSummary, summarise
+from controller.readmodel.node_summary import NodeSummary, summarize_node
 from federation.events.aspects import (
     NODE_SPEC,
 )
 from federation.state.state import FederationState
 
 
-class Summariser:
-    """Summarises nodes in their current state. Equal nodes share one comparison."""
+class Summarizer:
+    """Summarises nodes in their current state. Equivalent nodes share one cached drift comparison."""
 
     def __init__(self, state: FederationState) -> None:
         self.domain_inputs = DomainInputsCache(state)
-        self.comparisons = Comparisons()
+        self.comparisons = ComparisonCache()
 
     def summarise(
         self, facts: Facts, analyzer: DriftAnalyzer, node_at: NodeAt
-    ) -> tuple[NodeSummary, Basis]:
-        """Returns the summary of an existing node, and what it was computed from."""
+    ) -> tuple[NodeSummary, RowInputs]:
+        """Returns the summary of an existing node, and the inputs from which it was computed."""
         domain_inputs = self.domain_inputs.of(node_at.home.domain)
         inputs = UNSHARED
 
-        def compare(bodies: Bodies) -> tuple[Comparison, int]:
+        def compare(bodies: Bodies) -> tuple[DriftComparison, int]:
             nonlocal inputs
             if not domain_inputs.has_supply_policy:
-                inputs = inputs_of(
+                inputs = digest_node_inputs(
                     bodies, lambda: analyzer.assignments(node_at.home.domain).of(node_at.subject)
                 )
             spec = bodies.get(NODE_SPEC)
@@ -54,12 +54,12 @@ class Summariser:
             if comparison is not None:
                 return comparison, sys.maxsize
             drift = analyzer.drift_of(node_at)
-            comparison = comparison_of(drift)
+            comparison = summarize_drift(drift)
             if drift.has_limits:
                 inputs = UNSHARED
             else:
                 self.comparisons.put(cache_key, comparison)
             return comparison, drift.valid_until_ms
 
-        summary = summarise(facts, analyzer, node_at, compare)
-        return summary, Basis(domain_inputs, inputs)
+        summary = summarize_node(facts, analyzer, node_at, compare)
+        return summary, RowInputs(domain_inputs, inputs)

@@ -1,8 +1,8 @@
-"""Totals over the nodes of each domain, updated with every change of a row. Domains are given by their codes.
+"""Per-domain node totals, updated incrementally as rows change. Domains are identified by their interned codes.
 
-Enums, numbers and flags are in one matrix, so the total over a thousand domains is a single NumPy call. Values from an
-open set (versions, policies) are in one counter for each domain. Adding a thousand of these counters is too slow for an
-answer. So each group of domains that was requested also has its own counters.
+Enums, numbers and flags are stored in one matrix, so summing a thousand domains is a single NumPy call. Open-ended
+values, such as versions and policies, use one counter per domain. Merging a thousand counters per request would be too
+slow, so each group of domains that has been queried also maintains its own counters.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy.typing as npt
 from controller.readmodel.node_summary import NodeSummary
 from souverix.v1 import connectivity_pb2, node_pb2
 
-#: Counted enums, with the number of values of each. Numbers outside this range count as value 0.
+#: The enum fields to count, and how many values each has. Out-of-range values are counted as 0.
 ENUMS: dict[str, int] = {
     "mode": 8,
     "phase": 9,
@@ -29,7 +29,7 @@ ENUMS: dict[str, int] = {
     "compliance": 5,
 }
 
-#: The kinds of changes that wait for a node.
+#: The fields that count a node's pending updates.
 UPDATES = ("version_updates", "config_updates", "policy_updates")
 
 #: Numbers and flags that are summed.
@@ -38,7 +38,7 @@ SUMMED = (
     *("rules", "violations", *UPDATES),
 )
 
-#: Values from an open set that are counted.
+#: Open-ended fields, which are counted per distinct value.
 DISTRIBUTIONS = (
     "release",
     "lifecycle_state",
@@ -48,32 +48,31 @@ DISTRIBUTIONS = (
     "drift_kinds",
 )
 
-#: The total "healthy" counts the nodes that report the health OK and are heard on time. These fields decide it.
+#: The fields behind the "healthy" total, which counts nodes that report OK and are connected or on schedule.
 HEALTHY_FIELDS = frozenset({"health", "mode"})
-_HEARD = (
+_IN_CONTACT_MODES = (
     connectivity_pb2.CONNECTIVITY_MODE_LIVE,
     connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
     connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED,
 )
 
-#: Least number of domains that form a group. Fewer are just as fast to add up.
+#: Minimum number of domains for which group counters are cached. Smaller groups are cheap to sum.
 MIN_GROUP_SIZE = 4
 
-#: Groups kept; the least recently used one is dropped first. A group is the subtree of one domain, so there are as many
-#: as domains with children.
+#: Capacity of the LRU cache of groups. A group is a subtree, so there is at most one per domain that has children.
 MAX_GROUPS = 1_024
 
 #: Counters by name of the distribution.
 Distributions = dict[str, Counter[Any]]
 
-#: First column of each field in the matrix. Column 0 is the number of nodes.
+#: Matrix layout: the width and first column of each field. Column 0 is the node count.
 _SIZES = {**ENUMS, **dict.fromkeys(SUMMED, 1), "healthy": 1}
 _STARTS = dict(zip(_SIZES, accumulate(_SIZES.values(), initial=1), strict=False))
 _WIDTH = 1 + sum(_SIZES.values())
 
 
-class Sums:
-    """The totals of one domain, or of several. Read-only, and valid only until the next change is counted."""
+class NodeSums:
+    """Totals for one or more domains. Read-only, and only valid until the next change."""
 
     __slots__ = ("_row", "distributions")
 
@@ -97,7 +96,7 @@ class Sums:
 
 
 class Totals:
-    """The totals of all domains. `changes` grows with each change, so that callers can cache derived values."""
+    """Totals for all domains. `changes` is incremented on every update, so that callers can cache derived values."""
 
     def __init__(self) -> None:
         self.changes = 0
@@ -116,7 +115,7 @@ class Totals:
         self._change_counts[domain] += 1
         row = self._matrix[domain]
         row[0] += delta
-        if node.health == node_pb2.RUNTIME_HEALTH_OK and node.mode in _HEARD:
+        if node.health == node_pb2.RUNTIME_HEALTH_OK and node.mode in _IN_CONTACT_MODES:
             row[_STARTS["healthy"]] += delta
         for name, size in ENUMS.items():
             value = getattr(node, name)
@@ -137,23 +136,26 @@ class Totals:
         *,
         whole: bool,
     ) -> None:
-        """Adds (`delta` is 1) or removes (-1) some fields of many nodes.
+        """Adds the field values of many nodes to the totals, or subtracts them.
 
-        `domains` holds the domain code of each node. `values` holds each node's value by field, or its code if the
-        field is in `interned`. `whole` means that all fields are given, so that the number of nodes changes too.
-        Of `HEALTHY_FIELDS`, all or none must be given.
+        Args:
+            domains: The domain code of each node.
+            values: One array per field. Must contain either all or none of `HEALTHY_FIELDS`.
+            interned: The lookup tables for the fields whose arrays contain interned codes.
+            delta: 1 to add, or -1 to subtract.
+            count_nodes: True if entire nodes are added or removed, so that the node count changes too.
         """
         if not len(domains):
             return
         self.changes += 1
         self._grow(int(domains.max()))
-        self._change_counts[domains] += 1  # Once for each domain, however often it occurs.
+        self._change_counts[domains] += 1  # Increments once per distinct domain.
         matrix, rows = self._matrix.reshape(-1), domains.astype(np.int64) * _WIDTH
         if whole:
-            np.add.at(matrix, rows, float(delta))  # With an integer, it is much slower.
+            np.add.at(matrix, rows, float(delta))  # An integer operand is much slower.
         if "health" in values:
             is_ok = values["health"] == node_pb2.RUNTIME_HEALTH_OK
-            healthy = rows[is_ok & np.isin(values["mode"], _HEARD)]
+            healthy = rows[is_ok & np.isin(values["mode"], _IN_CONTACT_MODES)]
             np.add.at(matrix, healthy + _STARTS["healthy"], float(delta))
         for name, array in values.items():
             if name in ENUMS:
@@ -191,7 +193,7 @@ class Totals:
         """Counts a value in its domain and in all groups that contain the domain."""
         distribution = self._distributions.get(domain)
         if distribution is None:
-            distribution = self._distributions[domain] = _empty()
+            distribution = self._distributions[domain] = _new_distributions()
         for counters in (distribution, *self._groups_of.get(domain, ())):
             counter = counters[name]
             remaining = counter[value] + delta
@@ -200,27 +202,29 @@ class Totals:
             else:
                 del counter[value]
 
-    def of(self, domains: Sequence[int]) -> Sums:
-        """Returns the totals over some domains, by code."""
+    def of(self, domains: Sequence[int]) -> NodeSums:
+        """Returns the combined totals for the given domain codes."""
         codes = tuple(code for code in domains if code < len(self._matrix))
         if len(codes) < MIN_GROUP_SIZE:
-            return Sums(self._row_of(codes), self._sum_distributions(codes))
+            return NodeSums(self._row_of(codes), self._sum_distributions(codes))
         cached = self._groups.get(codes)
         if cached is None:
             cached = self._make_group(codes)
         self._groups.move_to_end(codes)
-        return Sums(self._row_of(codes), cached)
+        return NodeSums(self._row_of(codes), cached)
 
     def change_count_in(self, domains: Sequence[int]) -> int:
-        """Returns the number of changes in some domains. While it stays the same, their totals do too."""
+        """Returns a counter that increases whenever the totals of any of the given domains change."""
         return int(self._change_counts[[c for c in domains if c < len(self._change_counts)]].sum())
 
-    def numbers_of(self, domains: Sequence[int]) -> Sums:
-        """Like `of`, but without distributions. For groups of domains that are rarely requested again."""
-        return Sums(self._row_of([c for c in domains if c < len(self._matrix)]), _empty())
+    def numbers_of(self, domains: Sequence[int]) -> NodeSums:
+        """Like `of`, but omits the distributions and caches nothing. Use this for ad hoc groups of domains."""
+        return NodeSums(
+            self._row_of([c for c in domains if c < len(self._matrix)]), _new_distributions()
+        )
 
     def forget_groups(self) -> None:
-        """Drops all groups, because the domain tree has changed."""
+        """Drops all cached groups. Call this when the domain tree changes."""
         self._groups.clear()
         self._groups_of.clear()
 
@@ -233,7 +237,7 @@ class Totals:
             evicted_codes, evicted = self._groups.popitem(last=False)
             for code in evicted_codes:
                 self._groups_of[code] = [
-                    each for each in self._groups_of[code] if each is not evicted
+                    group for group in self._groups_of[code] if group is not evicted
                 ]
         sums = self._groups[codes] = self._sum_distributions(codes)
         for code in codes:
@@ -241,12 +245,12 @@ class Totals:
         return sums
 
     def _sum_distributions(self, codes: Sequence[int]) -> Distributions:
-        added = _empty()
+        merged = _new_distributions()
         for code in codes:
             for name, counter in self._distributions.get(code, {}).items():
-                added[name].update(counter)
-        return added
+                merged[name].update(counter)
+        return merged
 
 
-def _empty() -> Distributions:
+def _new_distributions() -> Distributions:
     return {name: Counter() for name in DISTRIBUTIONS}

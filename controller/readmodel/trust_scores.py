@@ -1,4 +1,4 @@
-"""The trust scores of many nodes at once, by the rules of `controller/fleet/trust_score.py`."""
+"""Vectorized trust scoring. The rules are in `controller/fleet/trust_score.py`."""
 
 from __future__ import annotations
 
@@ -16,10 +16,21 @@ from souverix.trust.identity import Kind
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 
 
-def doubts_in(columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int) -> Column:
-    """Returns all doubts about some nodes. Each distinct software of a domain, and each issuer, is judged once."""
+def compute_trust_findings(
+    columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int
+) -> Column:
+    """Returns each node's bitmask of findings that lower its trust score.
+
+    Each distinct issuer, and each distinct set of installed software in a domain, is evaluated only once.
+
+    Args:
+        columns: The node table.
+        rows: The rows to evaluate.
+        known_until_ms: For each row, the time up to which the node's last report is accurate.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
     assert columns.facts is not None  # noqa: S101 whoever filters nodes has made the columns from facts
-    present = ConcernEvaluator(columns.facts, now_ms)
+    evaluator = ConcernEvaluator(columns.facts, now_ms)
     domains, installed, issuers = (
         columns.values[name].values for name in ("domain", "installed", "issuer")
     )
@@ -27,44 +38,54 @@ def doubts_in(columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: 
     pairs = columns.column("domain", rows) * np.int64(width) + columns.column("installed", rows)
     doubts = (
         columns.column("doubts", rows)
-        | _map(lambda p: present.of_software(domains[p // width], installed[p % width]), pairs, int)
-        | _map(lambda code: present.of_issuer(issuers[code]), columns.column("issuer", rows), int)
+        | _map_distinct(
+            lambda p: evaluator.of_software(domains[p // width], installed[p % width]), pairs, int
+        )
+        | _map_distinct(
+            lambda code: evaluator.of_issuer(issuers[code]), columns.column("issuer", rows), int
+        )
     )
-    in_files = columns.column("key_storage", rows) == KEY_STORAGE_FILES
+    has_key_files = columns.column("key_storage", rows) == KEY_STORAGE_FILES
     codes = columns.column("domain", rows)
-    doubts |= in_files * _map(lambda code: present.of_key_files(domains[code]), codes, int)
+    doubts |= has_key_files * _map_distinct(
+        lambda code: evaluator.of_key_files(domains[code]), codes, int
+    )
     old_ms, until_ms = (
         columns.column(n, rows) for n in ("attestation_old_ms", "attested_until_ms")
     )
-    all_doubts: Column = present.of_age(doubts, old_ms, until_ms, known_until_ms)
+    all_doubts: Column = evaluator.of_age(doubts, old_ms, until_ms, known_until_ms)
     return all_doubts
 
 
-def scores_of(doubts: Column) -> Column:
+def compute_trust_scores(doubts: Column) -> Column:
     """Returns the score of each node, or `NO_SCORE`."""
-    return _map(compute_trust_score, doubts, float)
+    return _map_distinct(compute_trust_score, doubts, float)
 
 
-def mark_restored(columns: NodeColumns, state: FederationState) -> None:
-    """Has the nodes read again whose saved rows may be older than a revocation, a list or a manufacturer."""
+def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState) -> None:
+    """Marks restored rows as stale if they may predate a revocation or a change to the trusted TPMs or
+    manufacturers.
+    """
     _mark_revoked(columns, state, state.subjects_everywhere("revocations"))
     columns.mark_stale(columns.column("key_storage") > KEY_STORAGE_FILES, READ)
 
 
-def mark_changed(columns: NodeColumns, state: FederationState, applied: Applied) -> None:
-    """Has the nodes read again that the revocations, the lists and the manufacturers in a commit may concern."""
-    changed = set()
+def invalidate_trust_after_commit(
+    columns: NodeColumns, state: FederationState, applied: Applied
+) -> None:
+    """Marks rows as stale if a commit's revocations, TPM list entries or TPM manufacturers may affect them."""
+    changed_domains = set()
     for domain, subject, aspect in applied.except_nodes():
         collection = subject.partition("/")[0]
         if aspect == REVOCATION:
             _mark_revoked(columns, state, [(domain, subject)])
         elif collection in (ENTRIES, MANUFACTURERS) or (
-            # A deleted domain takes its list along.
+            # Deleting a domain also removes its TPM list.
             (collection, aspect) == ("domains", EXISTENCE)
             and any(state.subjects_of(domain, ENTRIES))
         ):
-            changed.add(domain)
-    for domain in changed:
+            changed_domains.add(domain)
+    for domain in changed_domains:
         in_site = columns.in_domains(
             set(state.authority.subtree_of(enrolling_domain(state, domain)))
         )
@@ -74,7 +95,7 @@ def mark_changed(columns: NodeColumns, state: FederationState, applied: Applied)
 def _mark_revoked(
     columns: NodeColumns, state: FederationState, revocations: Iterable[tuple[str, str]]
 ) -> None:
-    """Has the nodes read again that some revocations, each a domain and a subject, may concern."""
+    """Marks the rows that revocations may affect as stale. Each revocation is a (domain, subject) pair."""
     domains = set()
     for domain, subject in revocations:
         for principal in revoked_principals(state, domain, subject):
@@ -85,12 +106,12 @@ def _mark_revoked(
                 columns.column("stale")[row] = READ
     if domains:
         issuers = columns.values["issuer"].values
-        is_concerned = np.array([each.partition("/")[0] in domains for each in issuers])
-        columns.mark_stale(is_concerned[columns.column("issuer")], READ)
+        is_affected = np.array([issuer.partition("/")[0] in domains for issuer in issuers])
+        columns.mark_stale(is_affected[columns.column("issuer")], READ)
 
 
-def _map(function: Callable[[int], float], column: Column, result_type: type) -> Column:
+def _map_distinct(function: Callable[[int], float], column: Column, result_type: type) -> Column:
     """Applies a function to a column, once for each distinct value."""
     distinct = np.unique(column)
-    results: Column = np.array([function(each) for each in distinct.tolist()], result_type)
+    results: Column = np.array([function(value) for value in distinct.tolist()], result_type)
     return results[np.searchsorted(distinct, column)]

@@ -29,7 +29,7 @@ from controller.eventlog.local_log import (
 from controller.eventlog.membership import ClusterMember, Membership
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
-from controller.readmodel.store.connections import Connections
+from controller.readmodel.store.connections import StoreConnections
 from controller.replica.data_format import DATA_FORMAT, check_data_format
 from souverix.trust.durable_files import make_private_directory
 
@@ -87,7 +87,7 @@ def lock_data_dir(data_dir: Path) -> Iterator[None]:
     check_data_format(data_dir)
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     DATA_FORMAT.mark(data_dir)
-    lock = Connections(data_dir / "store.sqlite")
+    lock = StoreConnections(data_dir / "store.sqlite")
     lock.lock()
     try:
         yield

@@ -23,7 +23,7 @@ from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.scope import ScopeRule, affected_domains
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
-from controller.readmodel.fields import field_of
+from controller.readmodel.fields import resolve_field
 from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
 from controller.replica.node_rules import current_freshness
@@ -354,7 +354,7 @@ def _depends_on_policies(method: str, request: Any) -> bool:
 
 
 def _mentions_evaluated_field(text: str) -> bool:
-    fields = (field_of(tuple(name.split("."))) for name in _FIELD_PATH_PATTERN.findall(text))
+    fields = (resolve_field(tuple(name.split("."))) for name in _FIELD_PATH_PATTERN.findall(text))
     return any(_is_evaluated(field.path) for field, _ in filter(None, fields))
 
 

@@ -31,8 +31,8 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.lineage import EventRef, joined, refs_of, replaced_by
-from controller.readmodel.node_summary import summarise
+from controller.readmodel.lineage import EventRef, head_refs, merge_writes, predecessors_in_domain
+from controller.readmodel.node_summary import summarize_node
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -408,7 +408,7 @@ async def siblings_at(
     """
     current = later or reader.present.siblings(key)
     by_dot = {write.dot: write for write in current if write.dot != undone}
-    pending = refs_of(key, current)
+    pending = head_refs(key, current)
     visited = set(pending)
     writes: list[Write] = []
     while pending:
@@ -427,12 +427,12 @@ async def siblings_at(
             continue
         predecessors = [
             predecessor
-            for predecessor in replaced_by(ref, past_event.event)
+            for predecessor in predecessors_in_domain(ref, past_event.event)
             if predecessor not in visited
         ]
         visited.update(predecessors)
         pending.extend(predecessors)
-    return joined(writes)
+    return merge_writes(writes)
 
 
 def _node_and_policy_keys(
@@ -513,7 +513,7 @@ async def columns_at(
     for number, subject in enumerate(subjects, 1):
         node = find_node(facts, subject)
         if node is not None:
-            columns.put(node.node_id, summarise(facts, analyzer, node))
+            columns.put(node.node_id, summarize_node(facts, analyzer, node))
         if number % KEYS_PER_SLICE == 0:
             await asyncio.sleep(0)
     return facts, columns

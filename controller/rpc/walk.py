@@ -6,7 +6,7 @@ import heapq
 from collections.abc import AsyncGenerator, Iterable
 
 from controller.auth.authorizer import DomainVisibility
-from controller.readmodel.lineage import EventRef, seen_by
+from controller.readmodel.lineage import EventRef, causal_predecessors
 from controller.rpc.past import HistoricalEvent, HistoryReader
 
 
@@ -36,7 +36,7 @@ class Walk:
             event = await self._reader.event(self._heap[0][1])
             _, ref = heapq.heappop(self._heap)
             if event is not None:
-                self._push(seen_by(ref, event.event))
+                self._push(causal_predecessors(ref, event.event))
                 yield event
 
     def _push(self, refs: Iterable[EventRef]) -> None:

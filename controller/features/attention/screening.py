@@ -20,7 +20,7 @@ from controller.features.attention.sources import NODE_CHECKS
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.ids import GROWTH
+from controller.readmodel.ids import GROWTH_FRACTION
 
 Rows = npt.NDArray[np.int64]
 
@@ -164,6 +164,6 @@ class Screening:
 
     def _grow(self) -> None:
         if (missing := len(self._columns) - len(self._marked)) > 0:
-            added = (0, max(missing, int(len(self._marked) * GROWTH)))
+            added = (0, max(missing, int(len(self._marked) * GROWTH_FRACTION)))
             self._marked, self._found = np.pad(self._marked, added), np.pad(self._found, added)
             self._due_ms = np.pad(self._due_ms, added, constant_values=_NOT_DUE)

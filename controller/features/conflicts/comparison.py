@@ -27,7 +27,7 @@ from controller.fleet.twin.fields import (
     check_policy_spec,
     check_size,
 )
-from controller.readmodel.lineage import EventRef, joined
+from controller.readmodel.lineage import EventRef, merge_writes
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoryReader, ReadLimitExceeded
 from controller.rpc.rules.table import RULES
@@ -158,7 +158,7 @@ class _History:
         """Returns the effective value after the writes in `context`. It is empty before the first write."""
         if not context:
             return self._key.aspect.message()
-        newest = joined(await self._retained(context))
+        newest = merge_writes(await self._retained(context))
         # A compacted write does not matter if a retained one has replaced it.
         known = join((write.context, write.dot) for write in newest)
         if not all(covers(known, dot) for dot in context):

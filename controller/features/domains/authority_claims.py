@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from controller.auth.authorizer import is_always_visible
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import effective_ms, timestamp
-from controller.readmodel.lineage import refs_of
+from controller.readmodel.lineage import head_refs
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoryReader, ReadLimitExceeded
 from controller.rpc.walk import Walk
@@ -88,7 +88,7 @@ async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
     """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
     key = authority_key(domain)
     walk = Walk(
-        HistoryReader(replica), refs_of(key, replica.state.siblings(key)), is_always_visible
+        HistoryReader(replica), head_refs(key, replica.state.siblings(key)), is_always_visible
     )
     masters: list[str] = []
     with contextlib.suppress(ReadLimitExceeded):

@@ -27,7 +27,7 @@ from controller.fleet.facts import (
     timestamp,
 )
 from controller.fleet.twin.hops import controller_chain
-from controller.readmodel.lineage import EventRef, seen_by
+from controller.readmodel.lineage import EventRef, causal_predecessors
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoryReader
@@ -156,7 +156,7 @@ class _Report:
             outage = event.controller_outage
             start_ms = outage.start_time.ToMilliseconds()
             outages.append((start_ms, outage.end_time.ToMilliseconds()))
-            earlier = seen_by(ref, event)
+            earlier = causal_predecessors(ref, event)
             if start_ms <= self._start_ms or not earlier:
                 return outages
             ref = earlier[0]
@@ -202,7 +202,7 @@ class _Report:
         if not self._tallies[subject][1].add(link.mode, previous, since_ms):
             self._finish(subject)
             return
-        earlier = seen_by(ref, event)
+        earlier = causal_predecessors(ref, event)
         by_offset = [
             (-offset, each) for each in earlier if (offset := self._reader.offset(each)) is not None
         ]

@@ -16,7 +16,7 @@ from controller.readmodel.domain_summaries import (
     OldestReports,
     SummaryCache,
 )
-from controller.readmodel.subset import subset_of
+from controller.readmodel.subset import build_subset
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import conflicts_at
@@ -95,9 +95,9 @@ async def _counted(
     columns, mask, by_cluster = selection.columns, selection.mask, {}
     for cluster, members in clusters.items():
         within = members.mask(columns) | columns.in_domains(set(summaries.tree.subtree(cluster)))
-        by_cluster[cluster] = await subset_of(columns, within[: len(mask)] & mask)
+        by_cluster[cluster] = await build_subset(columns, within[: len(mask)] & mask)
     if getattr(request, "node_filter", ""):
-        nodes = await subset_of(columns, mask)
+        nodes = await build_subset(columns, mask)
         summaries = replace(
             summaries, columns=nodes, oldest=OldestReports(nodes), cache={}, waiting={}
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import NodeSelection, fill_freshness, snapshot_of
-from controller.readmodel.grouping import Counts, Grouping
+from controller.readmodel.grouping import GroupCounts, Grouping
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
 from controller.rpc.past import columns_at, freshness_at, parse_as_of_time_ms
@@ -55,7 +55,7 @@ class NodeCounting(Part):
         return reply
 
 
-def _message(counts: Counts) -> node_pb2.NodeCounts:
+def _message(counts: GroupCounts) -> node_pb2.NodeCounts:
     return node_pb2.NodeCounts(
         node_count=counts.nodes,
         drifting_node_count=counts.drifting,

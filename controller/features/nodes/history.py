@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.fleet.facts import domains_of, effective_ms, home_of, set_time
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
-from controller.readmodel.lineage import EventRef, refs_of
+from controller.readmodel.lineage import EventRef, head_refs
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
@@ -144,7 +144,7 @@ def _newest(state: FederationState, subject: str, aspects: frozenset[str]) -> li
         for domain in domains_of(state, subject)
         for aspect, siblings in state.table.peek(domain, subject).items()
         if aspect in aspects
-        for ref in refs_of(Key(domain, subject, aspect), siblings)
+        for ref in head_refs(Key(domain, subject, aspect), siblings)
     ]
 
 

@@ -64,7 +64,7 @@ from controller.readmodel.drift_cache import UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter
 from controller.readmodel.live_columns import ViewFreshness
 from controller.readmodel.node_summary import NodeSummary
-from controller.readmodel.ordering import cursor_of, next_rows, parse_order, read_cursor
+from controller.readmodel.ordering import build_cursor, next_rows, parse_order, read_cursor
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
@@ -385,7 +385,7 @@ class _NodePage:
         return reply
 
     def _token_after(self, snapshot: Snapshot, row: int) -> str:
-        return self._page.token(json.dumps(cursor_of(snapshot, row, self._order)))
+        return self._page.token(json.dumps(build_cursor(snapshot, row, self._order)))
 
 
 class _NodeView:

@@ -15,7 +15,7 @@ from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import UNAUDITED_ASPECTS, add_changes
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.facts import timestamp
-from controller.readmodel.lineage import joined, seen_by
+from controller.readmodel.lineage import causal_predecessors, merge_writes
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoricalEvent, HistoryReader
 from federation.events.aspects import AUDIT, COMMAND_CANCEL, EXISTENCE, REVOCATION
@@ -106,7 +106,7 @@ class Decisions:
 
     async def _derived(self, past: HistoricalEvent) -> audit_pb2.AuditEntry | None:
         key, body = past.ref.key, past.write.body()
-        aspect, replaced = key.aspect, seen_by(past.ref, past.event)
+        aspect, replaced = key.aspect, causal_predecessors(past.ref, past.event)
         is_declared = aspect.contested or aspect.options.HasField("write")
         is_by_person = is_member(past.write.principal) and aspect not in UNAUDITED_ASPECTS
         if not (is_declared or is_by_person or aspect in (COMMAND_CANCEL, REVOCATION)):
@@ -125,7 +125,7 @@ class Decisions:
         writes = [each.write for each in earlier if each is not None]
         is_known = len(writes) == len(earlier)
         old = (
-            pick_winner(key, joined(writes), self._state.rank).body()
+            pick_winner(key, merge_writes(writes), self._state.rank).body()
             if writes and is_known
             else None
         )

@@ -8,7 +8,7 @@ import time
 from controller.features.outages.periods import NEVER, LinkRecord, Period, joined, periods_of
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.hops import Hop, controller_chain, is_manual, link_key
-from controller.readmodel.lineage import refs_of
+from controller.readmodel.lineage import head_refs
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoryReader, ReadLimitExceeded
@@ -76,7 +76,7 @@ class LinkHistory:
     ) -> tuple[list[LinkRecord], bool]:
         """Returns the records of a hop's nearer end, oldest first, and whether these are all that it ever wrote."""
         key, reader = link_key(hop), HistoryReader(self._replica)
-        starts = refs_of(key, self._replica.state.siblings(key))
+        starts = head_refs(key, self._replica.state.siblings(key))
         records: list[LinkRecord] = []
         earlier_syncs = 0
         try:

@@ -1,5 +1,5 @@
-"""A local cache of the state, stored beside the log.
+"""A local on-disk cache of the replicated state.
 
-It keeps unused data out of memory and lets a start skip old commits. It is written after the log, and rebuilt from the
-log whenever it does not match.
+The store allows inactive nodes to be evicted from memory, and startup to skip old commits. It is written after the
+event log, and rebuilt from the log whenever the two do not match.
 """

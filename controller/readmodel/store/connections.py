@@ -1,7 +1,7 @@
-"""The lock and the two SQLite connections of the store's file: one for writing, one for reading.
+"""Manages the store's file lock and its SQLite writer and reader connections.
 
-If the disk accepts no writes, the file is opened read-only, and opened for writing as soon as that is possible. If
-there is no file to read, the tables are in memory until the next start.
+If the disk is not writable, the file is opened read-only and reopened for writing as soon as possible. If there is no
+usable file either, an in-memory database is used until the next restart.
 """
 
 from __future__ import annotations
@@ -20,35 +20,37 @@ class StoreError(Exception):
 
 
 class StoreInUse(StoreError):
-    """Another process uses this data directory. An operator must give each replica its own."""
+    """Raised when another process is using the same data directory."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(
-            f"{path} is used by another process; give each replica a controller.data_dir of its own"
+            f"{path} is in use by another process; configure a separate controller.data_dir for each replica"
         )
 
 
-class StoreDamaged(StoreError):
-    """The file is damaged. The process must end. The next start rebuilds the file from the log."""
+class StoreFileCorrupt(StoreError):
+    """Raised when the store file is corrupt. The process must exit, and rebuilds the file from the log on restart."""
 
     def __init__(self, path: Path, error: Exception) -> None:
-        super().__init__(f"{path}: {error}; start again: it is made anew from the log")
+        super().__init__(
+            f"state store {path} is corrupt: {error}; restart the controller to rebuild it from the event log"
+        )
 
 
-#: Pages of 8 KiB hold ten rows of nodes and waste little space.
+#: An 8 KiB page fits ten node rows with little wasted space.
 PAGE_BYTES = 8192
 
 #: Page cache of each connection. The operating system caches the rest.
 CACHE_KIB = 16 * 1024
 
-#: Longest wait for a lock of the file. Only a manual backup would lock it.
+#: SQLite busy timeout. Only a manual backup is expected to lock the file.
 BUSY_TIMEOUT_S = 5.0
 
 #: Size to which the write-ahead log is truncated after a large batch.
 JOURNAL_BYTES = 64 * 1024 * 1024
 
 
-class Connections:
+class StoreConnections:
     """The connections to one file, and the lock that excludes other processes."""
 
     def __init__(self, path: Path) -> None:
@@ -56,8 +58,8 @@ class Connections:
         self._lock = -1
         self._writer: sqlite3.Connection | None = None
         self._reader: sqlite3.Connection | None = None
-        #: The read-only connection after the file became writable. The event loop's thread may still read from it, so
-        #: only that thread closes it.
+        #: The previous read-only connection, after the file was reopened for writing. The event loop thread may still
+        #: be using it, so only that thread closes it.
         self._replaced: sqlite3.Connection | None = None
         self._is_read_only = False
 
@@ -77,13 +79,13 @@ class Connections:
         return self._reader
 
     def lock(self) -> None:
-        """Locks the file against other processes. Raises `StoreInUse`, `OSError`."""
+        """Acquires the file lock. Raises `StoreInUse` if another process holds it, or `OSError` on an I/O error."""
         file = self._path.with_name(self._path.name + ".lock")
         try:
             lock = os.open(file, os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             if error.errno == errno.EROFS:
-                # On a read-only file system nobody can write, so no lock is needed.
+                # No lock is needed on a read-only file system.
                 return
             raise
         try:
@@ -100,7 +102,7 @@ class Connections:
             self._lock = -1
 
     def open(self) -> None:
-        """Opens the file, read-only if it cannot be written. Raises `sqlite3.Error`."""
+        """Opens the file, falling back to read-only if the disk is not writable. Raises `sqlite3.Error` on failure."""
         try:
             self.open_to_write()
         except sqlite3.OperationalError as error:
@@ -110,7 +112,7 @@ class Connections:
             self._is_read_only = True
 
     def open_to_write(self) -> None:
-        """Opens the file for writing; creates it if it is missing. Raises `sqlite3.Error` if that is impossible."""
+        """Opens the file for writing, creating it if necessary. Raises `sqlite3.Error` on failure."""
         with close_on_error(self._connection(self._path)) as writer:
             writer.executescript("BEGIN IMMEDIATE; ROLLBACK")
             reader = self._connection(self._path)
@@ -136,9 +138,9 @@ class Connections:
         self._replaced = self._reader = self._writer = None
         self._is_read_only = False
 
-    def _connection(self, where: Path | str) -> sqlite3.Connection:
+    def _connection(self, database: Path | str) -> sqlite3.Connection:
         connection = sqlite3.connect(
-            where, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+            database, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )
         with close_on_error(connection):
             for pragma in (

@@ -1,10 +1,10 @@
-"""The store's SQLite file: its schema, and blocking reads and writes.
+"""The store's SQLite file: its schema and blocking I/O.
 
-Only reads of single rows may run on the event loop; everything else needs a worker thread.
+Only point reads may run on the event loop. Everything else must run on a worker thread.
 
-There is one row for each domain and subject. The changes of a batch, its log offset and the core's checkpoint are
-written in one transaction, so the file is consistent whenever the process ends. With `synchronous = NORMAL`, a power
-failure can lose the last batches but never a part of one. The log still has them.
+There is one row per domain and subject. A batch's changes, its log offset and the replication core's checkpoint are
+written in one transaction, so the file is consistent after a crash. With `synchronous = NORMAL`, a power failure can
+lose the latest batches, but never part of a batch. Lost batches are replayed from the event log.
 """
 
 from __future__ import annotations
@@ -21,44 +21,44 @@ import zstandard
 from controller.eventlog.disk import is_unwritable_error
 from controller.fleet.node_flags import compute_flags
 from controller.fleet.twin.history import Transitions, newest
-from controller.readmodel.store.connections import Connections
+from controller.readmodel.store.connections import StoreConnections
 from federation.events.aspects import LINK_STATE
 from federation.events.codec import EventDecoder, Write
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointDelta
 from federation.storage.stored_writes import pack_aspects, pack_history, unpack_history
 
-#: A good ratio at about 10 µs for each row. Higher levels cost more than they gain.
-LEVEL = 3
+#: The zstd level. Gives a good ratio at about 10 µs per row; higher levels are not worth their cost.
+COMPRESSION_LEVEL = 3
 
-#: Size of a dictionary. A larger one gains little, and each decompression reads from it.
+#: Size of the zstd dictionary. A larger dictionary gains little and slows down decompression.
 DICTIONARY_BYTES = 32 * 1024
 
-#: Number of rows that a dictionary is trained on. With fewer, it does not find what they have in common.
+#: Minimum and maximum number of rows for training the dictionary. Fewer samples produce a poor dictionary.
 MIN_SAMPLES = 500
 MAX_SAMPLES = 2_000
 
-#: Shorter rows are not compressed, because that gains nothing.
+#: Rows shorter than this are not worth compressing.
 MIN_BYTES = 64
 
 _PLAIN, _WITHOUT_DICTIONARY, _WITH_DICTIONARY = b"\0", b"\1", b"\2"
 
 
 class Compression:
-    """Compresses and decompresses for one thread. The first byte of the result tells the method."""
+    """A zstd codec that prefixes its output with a format byte. Not thread-safe."""
 
     def __init__(self, dictionary: bytes = b"") -> None:
         self.dictionary = dictionary
         trained = zstandard.ZstdCompressionDict(dictionary) if dictionary else None
         self._kind = _WITH_DICTIONARY if trained else _WITHOUT_DICTIONARY
         self._compress = zstandard.ZstdCompressor(
-            level=LEVEL, dict_data=trained, write_checksum=False, write_dict_id=False
+            level=COMPRESSION_LEVEL, dict_data=trained, write_checksum=False, write_dict_id=False
         ).compress
         self._with_dictionary = zstandard.ZstdDecompressor(dict_data=trained).decompress
         self._without_dictionary = zstandard.ZstdDecompressor().decompress
 
     def pack(self, data: bytes) -> bytes:
-        """Returns the data compressed, or plain if that is shorter."""
+        """Compresses data, or stores it uncompressed if that is smaller."""
         if len(data) >= MIN_BYTES:
             packed = self._compress(data)
             if len(packed) < len(data):
@@ -75,15 +75,15 @@ class Compression:
         elif kind == _WITH_DICTIONARY and self.dictionary:
             decompress = self._with_dictionary
         else:
-            raise ValueError(f"packed as {kind!r}")
+            raise ValueError(f"unsupported compression format {kind!r}")
         try:
             return decompress(data)
         except zstandard.ZstdError as error:
             raise ValueError(str(error)) from error
 
 
-def dictionary_of(samples: Sequence[bytes]) -> bytes:
-    """Returns a dictionary trained on some rows, or b"" if they have nothing in common."""
+def train_dictionary(samples: Sequence[bytes]) -> bytes:
+    """Trains a zstd dictionary on sample rows. Returns empty bytes if training fails."""
     try:
         trained = zstandard.train_dictionary(DICTIONARY_BYTES, list(samples[:MAX_SAMPLES]))
     except zstandard.ZstdError:
@@ -91,10 +91,10 @@ def dictionary_of(samples: Sequence[bytes]) -> bytes:
     return bytes(trained.as_bytes())
 
 
-#: Version of the tables below, and of the meaning of their blobs and marks.
+#: Version of the schema, including the encoding of its blobs and flags.
 SCHEMA_VERSION = 5
 
-#: Kinds of subjects that need not stay in memory, because there may be a million of them.
+#: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
 
 _SCHEMA = """
@@ -115,7 +115,7 @@ CREATE TABLE subjects (
 CREATE TABLE summaries (subject INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 """
 
-#: Statements for many rows; "{rows}" stands for their values.
+#: Multi-row statements. "{rows}" is replaced with the value placeholders.
 _PUT_SUBJECTS = """
 INSERT INTO subjects (domain, subject, pinned, mark, link, aspects) VALUES {rows}
 ON CONFLICT (domain, subject) DO UPDATE SET pinned = excluded.pinned, mark = excluded.mark,
@@ -136,19 +136,21 @@ INSERT OR REPLACE INTO summaries SELECT id, column3
 FROM (VALUES {rows}) JOIN subjects ON domain = column1 AND subject = column2 WHERE NOT pinned
 """
 
-#: Rows written by one statement. Each statement releases the interpreter's lock, and with a busy event loop it takes
-#: milliseconds to get it back.
-ROWS_AT_ONCE = 500
+#: Number of rows per statement. Each statement releases the GIL, and reacquiring it takes milliseconds when the event
+#: loop is busy.
+ROWS_PER_STATEMENT = 500
 
 
 class Provenance(NamedTuple):
-    """What a file was built from. It can only be used with the same values."""
+    """Identifies the log and configuration that a store was built from. The store is only reused if all
+    fields match.
+    """
 
     #: The nonce of the log.
     nonce: bytes
     controller: str
     root_key: str
-    #: Identifies what events mean in this release.
+    #: A digest of the event merge rules in this Souverix version.
     meaning: str
 
 
@@ -163,22 +165,22 @@ class LogPosition(NamedTuple):
 SubjectRow = tuple[str, str, Aspects]
 
 #: Yields summaries to be written: domain, subject, summary. Called by the worker thread.
-Summaries = Callable[[], Iterator[tuple[str, str, bytes]]]
+SummaryProducer = Callable[[], Iterator[tuple[str, str, bytes]]]
 
 
-class Batch(NamedTuple):
+class StoreBatch(NamedTuple):
     """The contents of one transaction."""
 
     position: LogPosition
     rows: Sequence[SubjectRow]
     histories: Transitions
     parts: CheckpointDelta
-    #: Summaries of subjects in the state that they have after `rows` are written.
-    summaries: Summaries
+    #: Summaries that reflect the state after `rows` are written.
+    summaries: SummaryProducer
 
 
 class IndexRow(NamedTuple):
-    """What a start reads of every subject."""
+    """The data that is read for every subject at startup."""
 
     id: int
     domain: str
@@ -189,11 +191,11 @@ class IndexRow(NamedTuple):
 
 
 class StoreFile:
-    """The open file. The event loop may call `load` and `history`; the rest is for the worker thread."""
+    """The store's database file. Only point reads may run on the event loop; other methods need the worker thread."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._connections = Connections(path)
+        self._connections = StoreConnections(path)
         self._writing = Compression()
         self._reading = Compression()
         self._domains: dict[str, int] = {}
@@ -201,12 +203,18 @@ class StoreFile:
 
     @property
     def _damage_marker(self) -> Path:
-        """If this file exists, the store was found damaged."""
+        """The path of the marker file that flags the store as corrupt."""
         return self.path.with_name(self.path.name + ".damaged")
 
     def open(self, provenance: Provenance) -> LogPosition | None:
-        """Opens the file. Returns the position in the log that it reflects, or None if it is new or was replaced. A
-        file is replaced by an empty one if it was built from something else. Raises `StoreInUse`, `sqlite3.Error`.
+        """Opens the file, recreating it if it is unreadable or has a different provenance.
+
+        Returns:
+            The log position that the file reflects, or None if the file is empty.
+
+        Raises:
+            StoreInUse: If another process has locked the file.
+            sqlite3.Error: If the file cannot be created.
         """
         self._connections.lock()
         position = None
@@ -217,14 +225,14 @@ class StoreFile:
         return position
 
     def discard(self) -> None:
-        """Deletes the file and its contents."""
+        """Deletes the database and its auxiliary files."""
         self._connections.close()
         for suffix in ("", "-wal", "-shm"):
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
         self._damage_marker.unlink(missing_ok=True)
 
     def recreate(self, provenance: Provenance) -> None:
-        """Replaces the file by an empty one. Raises `OSError`, `sqlite3.Error`."""
+        """Replaces the file with an empty database. Raises `OSError` or `sqlite3.Error` on failure."""
         try:
             self.discard()
             self._create(provenance, self._connections.open_to_write)
@@ -235,7 +243,7 @@ class StoreFile:
             self._create(provenance, self._connections.open_in_memory)
 
     def distrust(self) -> None:
-        """Marks the file as damaged, if the disk allows it. The next start then deletes it."""
+        """Marks the file as corrupt (best effort), so that it is rebuilt at the next startup."""
         with suppress(OSError):
             self._damage_marker.touch()
 
@@ -247,14 +255,19 @@ class StoreFile:
     # Reading.
 
     def load(self, domain: str, subject: str) -> tuple[bytes, int]:
-        """Returns a subject's packed aspects and its mark. Raises `KeyError`, `sqlite3.Error`, `ValueError`."""
+        """Returns a subject's serialized aspects and its flags.
+
+        Raises `KeyError` if the subject is not stored, and `sqlite3.Error` or `ValueError` if the file is corrupt.
+        """
         row = self._select_one("aspects, mark", domain, subject)
         if row is None:
-            raise KeyError(f"{subject} of {domain}")
+            raise KeyError(f"{subject} not found in domain {domain}")
         return self._reading.unpack(row[0]), row[1]
 
     def load_all(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
-        """Returns the packed aspects of some subjects of a domain. Raises `sqlite3.Error`, `ValueError`."""
+        """Returns the serialized aspects of the given subjects. Raises `sqlite3.Error` or `ValueError` on
+        corruption.
+        """
         placeholders = ", ".join("?" * len(subjects))
         rows = self._connections.reader.execute(
             f"SELECT subject, aspects FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 marks only
@@ -263,7 +276,7 @@ class StoreFile:
         return {subject: self._reading.unpack(aspects) for subject, aspects in rows}
 
     def history(self, domain: str, subject: str) -> bytes | None:
-        """Returns a subject's packed transitions, or None if there are none. Raises `sqlite3.Error`, `ValueError`."""
+        """Returns a subject's serialized transitions, if any. Raises `sqlite3.Error` or `ValueError` on corruption."""
         row = self._select_one("history", domain, subject)
         return self._reading.unpack(row[0]) if row is not None and row[0] is not None else None
 
@@ -298,7 +311,7 @@ class StoreFile:
         ]
 
     def links(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
-        """Returns a page of id, domain, subject and link event, for subjects that need not stay in memory."""
+        """Returns a page of (row ID, domain, subject, link event) for evictable subjects."""
         return self._page(
             "SELECT id, domain, subject, link FROM subjects WHERE id > ? AND NOT pinned"
             " ORDER BY id LIMIT ?",
@@ -307,7 +320,7 @@ class StoreFile:
         )
 
     def summaries(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
-        """Returns a page of id, domain, subject and summary (None if missing), for all subjects."""
+        """Returns a page of (row ID, domain, subject, summary) for all subjects. A missing summary is None."""
         return self._page(
             "SELECT id, domain, subjects.subject, data FROM subjects"
             " LEFT JOIN summaries ON summaries.subject = id WHERE id > ? ORDER BY id LIMIT ?",
@@ -334,8 +347,8 @@ class StoreFile:
 
     # Writing.
 
-    def write(self, batch: Batch) -> dict[tuple[str, str], int]:
-        """Writes a batch and returns the marks of its subjects. Raises `sqlite3.Error`; then nothing was written."""
+    def write(self, batch: StoreBatch) -> dict[tuple[str, str], int]:
+        """Writes a batch atomically and returns the flags of its subjects. Raises `sqlite3.Error` on failure."""
         self._connections.reopen_for_writing()
         connection = self._connections.writer
         packed = [pack_aspects(aspects) for _, _, aspects in batch.rows]
@@ -343,7 +356,7 @@ class StoreFile:
         try:
             if not self._writing.dictionary and len(packed) >= MIN_SAMPLES:
                 self._train_dictionary(packed[:MAX_SAMPLES])
-            rows = [self._row(*each) for each in zip(batch.rows, packed, strict=True)]
+            rows = [self._row(*pair) for pair in zip(batch.rows, packed, strict=True)]
             self._write_rows(_PUT_SUBJECTS, rows)
             self._write_rows(_DROP_SUMMARIES, (row[:2] for row in rows))
             summaries = ((self._domain(domain), *rest) for domain, *rest in batch.summaries())
@@ -376,9 +389,9 @@ class StoreFile:
         }
 
     def _write_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> None:
-        """Executes one of the statements for many rows."""
+        """Executes a multi-row statement in batches."""
         remaining = iter(rows)
-        while chunk := list(islice(remaining, ROWS_AT_ONCE)):
+        while chunk := list(islice(remaining, ROWS_PER_STATEMENT)):
             row = f"({', '.join('?' * len(chunk[0]))})"
             self._connections.writer.execute(
                 statement.format(rows=", ".join([row] * len(chunk))),
@@ -387,13 +400,13 @@ class StoreFile:
 
     def _row(self, subject_row: SubjectRow, data: bytes) -> tuple[Any, ...]:
         domain, subject, aspects = subject_row
-        contested = any(len(siblings) > 1 for siblings in aspects.values())
-        pinned = contested or subject.partition("/")[0] not in EVICTABLE_KINDS
-        mark = 0 if pinned else compute_flags(domain, aspects)
+        has_conflict = any(len(siblings) > 1 for siblings in aspects.values())
+        pinned = has_conflict or subject.partition("/")[0] not in EVICTABLE_KINDS
+        flags = 0 if pinned else compute_flags(domain, aspects)
         link = None if pinned else aspects.get(LINK_STATE)
         raw_link = link[0].raw if link else None
         packed = self._writing.pack(data)
-        return (self._domain(domain), subject, pinned, mark, raw_link, packed)
+        return (self._domain(domain), subject, pinned, flags, raw_link, packed)
 
     def _history(self, domain: str, subject: str, new_writes: Sequence[Write]) -> tuple[Any, ...]:
         history_key = (self._domain(domain), subject)
@@ -407,28 +420,28 @@ class StoreFile:
 
     def _train_dictionary(self, samples: Sequence[bytes]) -> None:
         """Trains the compression dictionary, once. From then on, both connections use it."""
-        dictionary = dictionary_of(samples)
+        dictionary = train_dictionary(samples)
         if dictionary:
             self._put_meta(dictionary=dictionary)
             self._writing = Compression(dictionary)
             self._reading = Compression(dictionary)
 
     def _domain(self, name: str) -> int:
-        number = self._domains.get(name)
-        if number is None:
+        domain_id = self._domains.get(name)
+        if domain_id is None:
             cursor = self._connections.writer.execute(
                 "INSERT INTO domains (name) VALUES (?) RETURNING id", (name,)
             )
-            (number,) = cursor.fetchone()
-            self._domains[name] = number
-        return number
+            (domain_id,) = cursor.fetchone()
+            self._domains[name] = domain_id
+        return domain_id
 
     def _put_meta(self, **values: bytes) -> None:
         self._connections.writer.executemany(
             "INSERT OR REPLACE INTO meta VALUES (?, ?)", list(values.items())
         )
 
-    # The file.
+    # Opening and creating the file.
 
     def _connect(self, provenance: Provenance) -> LogPosition | None:
         if not self.path.exists() or self._damage_marker.exists():

@@ -1,4 +1,4 @@
-"""Reads the store's file beside the replica that owns it, or after its end. It takes no lock, and writes nothing."""
+"""Read-only access to the store file, whether or not its replica is running. Does not take the store's lock."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.file import SCHEMA_VERSION, Compression, Provenance
-from controller.readmodel.store.store import MEANING
+from controller.readmodel.store.store import MERGE_RULES_DIGEST
 from federation.errors import CorruptStore
 from federation.state.state import FederationState
 from federation.storage.restoring import restore
@@ -23,41 +23,46 @@ SELECT name, subject, aspects FROM subjects JOIN domains ON domain = domains.id 
 
 
 def read_stored_state(path: Path, state: FederationState) -> None:
-    """Fills an empty state with all that the file has, except nodes. It lags the log by some seconds at most.
+    """Loads everything except nodes from the store into an empty state. The store lags the log by a few seconds.
 
-    Raises `StoreError` if the file is missing, or a start would not use it either.
+    Raises:
+        StoreError: If the file is missing, corrupt or incompatible.
     """
-    # Without a journal, the file is complete by itself, and any other mode would create one.
+    # If there is no WAL, the file is self-contained. Open it as immutable, because any other mode would create a WAL.
     mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
     try:
-        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as file:
-            file.execute("BEGIN")
-            state.take_over(_restored(file, state))
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as connection:
+            connection.execute("BEGIN")
+            state.take_over(_load_state(connection, state))
     except (sqlite3.Error, CorruptStore, DecodeError, ValueError, KeyError) as error:
-        raise StoreError(f"{path} cannot be read: {error}") from error
+        raise StoreError(f"failed to read state store {path}: {error}") from error
 
 
-def _restored(file: sqlite3.Connection, empty: FederationState) -> FederationState:
-    meta, roots = dict(file.execute("SELECT name, value FROM meta")), empty.keys.roots
+def _load_state(connection: sqlite3.Connection, empty_state: FederationState) -> FederationState:
+    meta, roots = dict(connection.execute("SELECT name, value FROM meta")), empty_state.keys.roots
     provenance = Provenance(*ast.literal_eval(meta["grounds"].decode()))
-    version = file.execute("PRAGMA user_version").fetchone()[0]
-    if (version, provenance.meaning) != (SCHEMA_VERSION, MEANING):
-        raise StoreError("another release has written the store")
-    if (provenance.controller, provenance.root_key) != (empty.controller, roots.fingerprint):
+    version = connection.execute("PRAGMA user_version").fetchone()[0]
+    if (version, provenance.meaning) != (SCHEMA_VERSION, MERGE_RULES_DIGEST):
+        raise StoreError("the state store was written by a different Souverix version")
+    if (provenance.controller, provenance.root_key) != (empty_state.controller, roots.fingerprint):
         raise StoreError(
-            f"the last start was as {provenance.controller}, with another controller.id, trust.root_public_key or "
-            "trust.root_chain"
+            f"the state store was written by controller {provenance.controller} with a different "
+            "controller.id, trust.root_public_key or trust.root_chain"
         )
     if "log_hash" not in meta:
-        raise StoreError("the store is still empty")
+        raise StoreError("the state store is still empty")
     unpack = Compression(meta.get("dictionary", b"")).unpack
     state = FederationState(
-        empty.controller, empty.keys.verifier, roots.root_key, root_chain=roots.configured_chain
+        empty_state.controller,
+        empty_state.keys.verifier,
+        roots.root_key,
+        root_chain=roots.configured_chain,
     )
     restore(
-        state, {name: unpack(data) for name, data in file.execute("SELECT name, data FROM parts")}
+        state,
+        {name: unpack(data) for name, data in connection.execute("SELECT name, data FROM parts")},
     )
-    for domain, subject, packed in file.execute(_PINNED_SUBJECTS):
+    for domain, subject, packed in connection.execute(_PINNED_SUBJECTS):
         aspects = unpack_aspects(unpack(packed), state.decoder)
         state.table.aspects_to_change(domain, subject).update(aspects)
     return state

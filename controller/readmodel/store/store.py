@@ -1,9 +1,9 @@
-"""Writes the state to the store's file after the log, and keeps unused subjects out of memory.
+"""Persists the replicated state behind the event log, and evicts inactive subjects from memory.
 
-The log is the source of truth. A file that does not match it is discarded.
+The event log is the source of truth. A store file that does not match the log is discarded.
 
-A batch is taken between two commits on the event loop, which only copies references. A separate thread writes it. A
-subject is evicted from memory only when all of it is in the file, and never while a commit is applied.
+Between two commits, the event loop collects a batch by copying references. A worker thread then writes the batch. A
+subject is only evicted once it is fully persisted, and never while a commit is being applied.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from google.protobuf.message import DecodeError
 
 from controller.eventlog.errors import HashUnknown
 from controller.fleet.twin.history import Histories
-from controller.readmodel.store.connections import StoreDamaged
+from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.file import (
     EVICTABLE_KINDS,
-    Batch,
     LogPosition,
     Provenance,
+    StoreBatch,
     StoreFile,
 )
 from federation.errors import CorruptStore
@@ -46,34 +46,33 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: Longest time that a change waits to be written. A start replays the unwritten commits: some seconds of log in a
-#: fraction of that time. A node that reports often is written only once in each interval.
+#: Maximum delay before a change is persisted. Replaying this much of the log at startup is fast, and a node that
+#: reports often is only written once per interval.
 WRITE_INTERVAL_S = 5.0
 
-#: Changed subjects that are written before the interval ends. Taking a batch of this size blocks the event loop for 5
-#: to 8 ms.
+#: Number of changed subjects that triggers an early write. Collecting such a batch blocks the event loop for 5 to 8 ms.
 BATCH_SUBJECTS = 5_000
 
-#: Summaries written with one batch. If this many wait, they are written before the interval ends. Copying them blocks
-#: the event loop for about four milliseconds.
+#: Maximum number of summaries per batch. If more are pending, the next batch follows immediately. Copying this many
+#: blocks the event loop for about 4 ms.
 BATCH_SUMMARIES = 2_000
 
-#: Changed subjects above which a replay waits for the file. Each takes about 5 KB of memory until it is written.
+#: Log replay pauses while more subjects than this are unwritten. Each uses about 5 KB of memory.
 MAX_CHANGED_SUBJECTS = 20_000
 
-#: Subjects kept in memory although they could be evicted. They take about 100 MB, enough for those in use at a time.
+#: Number of evictable subjects to cache in memory. This uses about 100 MB and covers a typical working set.
 MAX_HOT_SUBJECTS = 20_000
 
-#: Rows read at once at a start and in passes over all nodes. This takes about ten milliseconds.
+#: Page size for startup and full scans. Reading a page takes about 10 ms.
 PAGE_ROWS = 5_000
 
-#: Longest time that a close continues to write summaries. Unsaved ones are computed again at the next start.
+#: Maximum time spent writing summaries at shutdown. Unsaved summaries are recomputed at the next startup.
 MAX_CLOSE_S = 5.0
 
 #: Pause after a failed write, for instance because the disk is full.
 RETRY_S = 5.0
 
-#: Prefix of the checkpoint parts that hold folds.
+#: Name prefix of the checkpoint parts that store folds.
 FOLD = "fold"
 
 #: (domain, subject)
@@ -81,34 +80,34 @@ SubjectKey = tuple[str, str]
 
 
 class Fold(Protocol):
-    """Additional data that follows the log commit by commit and is stored with the state."""
+    """State that is derived from the event log commit by commit, and persisted with the checkpoint."""
 
     def stored(self) -> bytes:
-        """Returns all its data. It must be small."""
+        """Serializes the fold. The result must be small."""
 
     def restore(self, data: bytes) -> None:
-        """Restores the data from `stored`. Raises `DecodeError`; then nothing was restored."""
+        """Restores the fold from its serialized form. Raises `DecodeError`, with no effect, if the data is corrupt."""
 
 
 class Summaries(Protocol):
-    """A read model's summaries of subjects, stored beside the aspects, so that a start need not compute them."""
+    """A read model whose per-subject summaries are persisted, so that they need not be recomputed at startup."""
 
     #: Name of the format. Stored summaries in another format are deleted.
     form: str
 
     def unsaved(self) -> int:
-        """Returns the number of summaries that are not stored."""
+        """Returns the number of summaries that have not been persisted."""
 
     def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
-        """Takes at most `limit` unsaved summaries as they are between two commits.
+        """Snapshots up to `limit` unsaved summaries. Must be called between commits.
 
-        Returns a function that a worker thread calls. It yields domain, subject and data. Subjects that changed after
-        their summary was made are left out.
+        Returns a function for the worker thread, which yields (domain, subject, data). Subjects that have changed since
+        their summary was computed are omitted.
         """
 
 
 class Store:
-    """The store of one replica. It is the `ColdSubjects` of its state."""
+    """A replica's state store. Implements `ColdSubjects` for the replica's state."""
 
     def __init__(
         self,
@@ -125,16 +124,16 @@ class Store:
         self._recorder = CheckpointRecorder(state)
         self._position = LogPosition(0, b"")
         self._written_offset = 0
-        #: The disk accepted no writes at the last attempt.
+        #: True if the last write failed, for example because the disk is full.
         self._disk_refuses_writes = False
         self._changed: dict[SubjectKey, None] = {}
         self._writing: frozenset[SubjectKey] = frozenset()
-        #: Subjects in memory that are equal to the file, with their marks. The least recently used is first.
+        #: Cached subjects that match the file, with their flags, least recently used first.
         self._clean: OrderedDict[SubjectKey, int] = OrderedDict()
         self._eviction_scheduled = False
         self._folds: dict[str, Fold] = {}
         self._fold_parts: dict[str, bytes] = {}
-        self._failure: StoreDamaged | None = None
+        self._failure: StoreFileCorrupt | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="store")
         self._wake = asyncio.Event()
         self._write_finished = asyncio.Event()
@@ -143,16 +142,16 @@ class Store:
         self._summaries: Summaries | None = None
 
     def keep(self, name: str, fold: Fold) -> None:
-        """Stores a fold with the state, at the same position. Call this before `open`."""
+        """Registers a fold to persist at the same log position as the state. Call this before `open`."""
         self._folds[name] = fold
 
     def summarise(self, summaries: Summaries) -> None:
-        """Stores summaries beside the subjects. Call this before `open`."""
+        """Registers the read model whose summaries are persisted. Call this before `open`."""
         self._summaries = summaries
 
     @property
     def durable_to(self) -> int:
-        """The next offset after the last commit that the file reflects."""
+        """The log offset after the last commit that the file reflects."""
         return self._written_offset
 
     # Lifecycle.
@@ -160,24 +159,36 @@ class Store:
     async def open(
         self, nonce: bytes, hash_before: Callable[[int], Awaitable[bytes]], *, anew: bool = False
     ) -> LogPosition | None:
-        """Fills the state from the file if the file matches the log. Returns the position to continue from, or None for
-        the start. `hash_before` returns the log's hash before an offset. `anew` discards the file. Raises `StoreInUse`.
+        """Opens the store, and restores the state from it if it matches the event log.
+
+        Args:
+            nonce: The nonce that identifies the event log.
+            hash_before: Returns the log hash before a given offset.
+            rebuild: If True, discard the file even if it matches.
+
+        Returns:
+            The position from which to replay the log, or None to replay all of it.
+
+        Raises:
+            StoreInUse: If another process has locked the file.
         """
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         roots = self._state.keys.roots
-        provenance = Provenance(nonce, self._state.controller, roots.fingerprint, MEANING)
+        provenance = Provenance(
+            nonce, self._state.controller, roots.fingerprint, MERGE_RULES_DIGEST
+        )
         position = await self._blocking(lambda: self._file.open(provenance))
-        reason = "" if position is not None else "no compatible store found"
+        rebuild_reason = "" if position is not None else "no compatible store found"
         if position is not None and not await _is_in_log(position, hash_before):
-            reason = "store does not match the log"
+            rebuild_reason = "store does not match the log"
         if anew:
-            reason = "full replay of the log required"
-        if not reason:
+            rebuild_reason = "full replay of the log required"
+        if not rebuild_reason:
             try:
                 await self._restore()
             except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
-                reason = f"failed to read the store: {error}"
-        if reason:
+                rebuild_reason = f"failed to read the store: {error}"
+        if rebuild_reason:
             await self._blocking(lambda: self._file.recreate(provenance))
             position = None
         if self._summaries is not None:
@@ -192,15 +203,15 @@ class Store:
             extra={
                 "commits": self._written_offset,
                 "subjects": sum(map(len, self._state.table.subjects.values())),
-                "rebuild_reason": reason,
-                "seconds": round(time.monotonic() - began_s, 3),
+                "rebuild_reason": rebuild_reason,
+                "seconds": round(time.monotonic() - start_s, 3),
             },
         )
         self._task = spawn(self._run(), on_failure=self._fail_writer)
         return position
 
     async def close(self) -> None:
-        """Writes all unwritten changes and closes the file."""
+        """Flushes pending changes and closes the file."""
         self._closing = True
         self._wake.set()
         try:
@@ -211,8 +222,12 @@ class Store:
             self._thread.shutdown(wait=False)
 
     async def wait_for_writer(self) -> None:
-        """Waits while too many changes are unwritten, so that memory does not grow. Needed by replays, which outrun the
-        disk. Does not wait for a disk that accepts no writes, because reads would wait too. Raises `StoreDamaged`.
+        """Waits while too many changes are unwritten, so that a fast log replay cannot exhaust memory.
+
+        Does not wait if the disk is failing writes, because that would block reads too.
+
+        Raises:
+            StoreFileCorrupt: If the store is corrupt.
         """
         while (
             len(self._changed) > MAX_CHANGED_SUBJECTS
@@ -225,7 +240,11 @@ class Store:
             self._raise_failure()
 
     def record_commit(self, applied: AppliedCommit, log_hash: bytes) -> None:
-        """Notes a commit after it was applied. `log_hash` is the log's hash after it. Raises `StoreDamaged`."""
+        """Queues an applied commit for persistence. `log_hash` is the log hash after that commit.
+
+        Raises:
+            StoreFileCorrupt: If the store was found to be corrupt.
+        """
         self._raise_failure()
         self._recorder.record_commit(applied)
         changed = self._changed
@@ -237,10 +256,10 @@ class Store:
         if len(changed) >= BATCH_SUBJECTS:
             self._wake.set()
 
-    # Read by the core and the histories.
+    # Reads for the replication core and node histories.
 
     def load(self, domain: str, subject: str) -> Aspects:
-        """See `ColdSubjects.load`. Raises `StoreDamaged`."""
+        """Loads an evicted subject back into memory. Raises `StoreFileCorrupt` if it cannot be read."""
         aspects, mark = self._read(domain, subject)
         self._clean[domain, subject] = mark
         if len(self._clean) > self._max_hot and not self._eviction_scheduled:
@@ -249,7 +268,7 @@ class Store:
         return aspects
 
     def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
-        """See `ColdSubjects.peek`. Raises `StoreDamaged`."""
+        """Reads evicted subjects without caching them. Raises `StoreFileCorrupt` if they cannot be read."""
         try:
             packed = self._file.load_all(domain, subjects)
             return {name: unpack_aspects(packed[name], self._state.decoder) for name in subjects}
@@ -257,7 +276,7 @@ class Store:
             raise self._damaged(error) from error
 
     def transitions(self, domain: str, subject: str) -> list[Write]:
-        """Returns the stored transitions of one subject in one domain, in order. Raises `StoreDamaged`."""
+        """Returns a subject's stored transitions, in order. Raises `StoreFileCorrupt` if they cannot be read."""
         try:
             packed = self._file.history(domain, subject)
             return unpack_history(packed, self._state.decoder) if packed is not None else []
@@ -271,10 +290,10 @@ class Store:
         except (sqlite3.Error, ValueError, KeyError, CorruptStore) as error:
             raise self._damaged(error) from error
 
-    # Passes over all nodes.
+    # Full scans.
 
     async def summaries(self) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
-        """Yields pages of (domain, subject, summary) in the file, for a start before the log is replayed."""
+        """Yields pages of stored (domain, subject, summary). Used at startup, before the log is replayed."""
         async for page in self._pages(self._file.summaries):
             yield page
 
@@ -308,15 +327,15 @@ class Store:
             self._wake.clear()
             if self._is_caught_up():
                 continue
-            # Summaries that change during this write wait for the next interval, like everything else.
+            # Check before writing, so that summaries that change during the write wait for the next interval.
             if self._unsaved() > BATCH_SUMMARIES:
                 self._wake.set()
             if not await self._write(self._take_batch()):
                 return
             self._write_finished.set()
-        end_s = time.monotonic() + MAX_CLOSE_S
+        deadline_s = time.monotonic() + MAX_CLOSE_S
         while not self._is_caught_up() and await self._write(self._take_batch()):
-            if self._position.next_offset == self._written_offset and time.monotonic() > end_s:
+            if self._position.next_offset == self._written_offset and time.monotonic() > deadline_s:
                 return
 
     def _is_caught_up(self) -> bool:
@@ -326,7 +345,7 @@ class Store:
     def _unsaved(self) -> int:
         return self._summaries.unsaved() if self._summaries is not None else 0
 
-    def _take_batch(self) -> Batch:
+    def _take_batch(self) -> StoreBatch:
         table = self._state.table
         rows = []
         for domain, subject in self._changed:
@@ -342,10 +361,10 @@ class Store:
                 self._fold_parts[name] = parts.put[f"{FOLD}/{name}"] = data
         source = self._summaries
         summaries = source.take_unsaved(BATCH_SUMMARIES) if source is not None else lambda: iter(())
-        return Batch(self._position, rows, self._histories.take_unsaved(), parts, summaries)
+        return StoreBatch(self._position, rows, self._histories.take_unsaved(), parts, summaries)
 
-    async def _write(self, batch: Batch) -> bool:
-        """Writes a batch, and tries again while the disk refuses. Returns whether it was written."""
+    async def _write(self, batch: StoreBatch) -> bool:
+        """Writes a batch, retrying after disk errors. Returns False on corruption, or on failure during shutdown."""
         while True:
             try:
                 marks = await self._blocking(lambda: self._file.write(batch))
@@ -375,7 +394,7 @@ class Store:
         return True
 
     def _evict(self) -> None:
-        """Evicts the least recently used subjects down to the limit; changed ones after they are written."""
+        """Evicts least recently used subjects down to the limit. Modified subjects stay until they are written."""
         self._eviction_scheduled = False
         table = self._state.table
         while len(self._clean) > self._max_hot:
@@ -383,7 +402,7 @@ class Store:
             if subject_key not in self._changed and subject_key not in self._writing:
                 table.cool(*subject_key, mark)
 
-    # Starting.
+    # Startup.
 
     async def _restore(self) -> None:
         state = self._state
@@ -412,15 +431,15 @@ class Store:
 
     # Failures.
 
-    def _damaged(self, error: Exception) -> StoreDamaged:
-        """Marks the file as damaged and returns the error. The next start begins with an empty file."""
+    def _damaged(self, error: Exception) -> StoreFileCorrupt:
+        """Marks the file as corrupt, so that it is rebuilt at the next startup, and returns the error to raise."""
         if self._failure is None:
-            self._failure = StoreDamaged(self._file.path, error)
+            self._failure = StoreFileCorrupt(self._file.path, error)
             self._file.distrust()
         return self._failure
 
     def _fail_writer(self, error: Exception) -> None:
-        """Makes the next commit, or a replay that waits for the writer, end the replica."""
+        """Records a fatal writer error. The next commit or waiting replay raises it, which stops the replica."""
         self._damaged(error)
         self._write_finished.set()
 
@@ -440,14 +459,15 @@ async def _is_in_log(position: LogPosition, hash_before: Callable[[int], Awaitab
         return False
 
 
-def meaning_of(aspects: Iterable[Aspect]) -> str:
-    """Returns a digest of how events are merged. Stores hold it, so the text that is hashed must stay as it is."""
+def digest_merge_rules(aspects: Iterable[Aspect]) -> str:
+    """Returns a digest of the event merge rules. Changing the hashed format invalidates all existing stores."""
     rules = ", ".join(
-        f"({each!r}, AspectRule(lane={each.lane!r}, contested={each.contested}, backlog_kind={each.backlog_kind!r}))"
-        for each in sorted(aspects)
+        f"({aspect!r}, AspectRule(lane={aspect.lane!r}, contested={aspect.contested}, backlog_kind={aspect.backlog_kind!r}))"
+        for aspect in sorted(aspects)
     )
     return hashlib.sha256(f"[{rules}]".encode()).hexdigest()[:16]
 
 
-#: Changes with the meaning of events: the log may hold aspects that an earlier release did not know.
-MEANING = meaning_of(ASPECTS.values())
+#: Changes with the merge rules. The store is then rebuilt, because the log may contain aspects that the previous
+#: version did not recognize.
+MERGE_RULES_DIGEST = digest_merge_rules(ASPECTS.values())

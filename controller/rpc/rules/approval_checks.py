@@ -21,7 +21,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import rollout_filter
-from controller.readmodel.node_summary import summarise
+from controller.readmodel.node_summary import summarize_node
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.rpc.rules.change import FactChange
 from federation.errors import WrongState
@@ -154,7 +154,9 @@ def _evaluate_job_filters(
     if node is None or owner not in path_to(facts, domain):
         return False, False
     columns = NodeColumns(facts)
-    columns.put(subject.partition("/")[2], summarise(facts, DriftAnalyzer(facts, now_ms), node))
+    columns.put(
+        subject.partition("/")[2], summarize_node(facts, DriftAnalyzer(facts, now_ms), node)
+    )
     row = Snapshot(columns, now_ms, {})
     is_selected, is_eligible = (
         bool(rollout_filter(text, owner)(row, ALL_ROWS)[0])

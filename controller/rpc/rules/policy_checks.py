@@ -38,7 +38,7 @@ from controller.fleet.revisions.history import histories_in, history_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.domain import live_subtree
-from controller.readmodel.node_samples import samples_for
+from controller.readmodel.node_samples import sample_policy_nodes
 from controller.rpc.rules.change import FactChange
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
@@ -252,7 +252,7 @@ def _check_entry(
         facts = StateScan(change.after.state)
         return any(
             policy in select_node_policies(facts, *node, along)
-            for node in samples_for(policy, {domain}, change.after.state, change.nodes)
+            for node in sample_policy_nodes(policy, {domain}, change.after.state, change.nodes)
         )
 
     if not change.has_role(Role.VIEWER, policy.domain) and not change.once(
@@ -334,7 +334,9 @@ def _is_named_below(change: FactChange, policy: PolicyAtRevision) -> bool:
 
 def _samples_below(change: FactChange, policy: PolicyAtRevision) -> Iterator[_Node]:
     state = change.after.state
-    return samples_for(policy, set(live_subtree(state, change.key.domain)), state, change.nodes)
+    return sample_policy_nodes(
+        policy, set(live_subtree(state, change.key.domain)), state, change.nodes
+    )
 
 
 def _has_foreign_policy(change: FactChange, domain: str) -> bool:

@@ -12,7 +12,7 @@ import pytest
 
 import hatch_build
 from controller.auth.roles import Role
-from controller.readmodel.store.store import meaning_of
+from controller.readmodel.store.store import digest_merge_rules
 from controller.replica.shortening import REPORTED_ASPECTS
 from controller.rpc.rules.table import CHECKS, RULES
 from federation.errors import NotFound
@@ -90,7 +90,7 @@ def test_released_aspects_are_treated_as_they_were() -> None:
     }
     found = {name: sorted(RELEASED_NAMES & set(table)) for name, table in tables.items()}
     assert found == RELEASED["tables"]
-    assert meaning_of(ASPECTS[name] for name in RELEASED_NAMES) == RELEASED["meaning"]
+    assert digest_merge_rules(ASPECTS[name] for name in RELEASED_NAMES) == RELEASED["meaning"]
 
 
 def test_an_aspect_reads_its_value(root: MemoryController) -> None:

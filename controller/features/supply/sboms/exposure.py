@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from controller.features.supply.sboms.store import PackageMatches
 from controller.readmodel.columns import Interner, NodeColumns
-from controller.readmodel.ids import FIRST_ROWS, GROWTH
+from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS
 from souverix.v1 import artifact_pb2
 
 #: Values in place of a document number. `_NO_RELEASES` is the only member of the set of a node without components.
@@ -106,9 +106,9 @@ class NodeDocuments:
         #: Grows whenever a node may have got other documents.
         self.revision = 0
         self._columns = columns
-        self._host = np.full(FIRST_ROWS, NOT_READ, np.int32)
-        self._observed_ms = np.zeros(FIRST_ROWS, np.int64)
-        self._releases = np.zeros(FIRST_ROWS, np.int32)
+        self._host = np.full(INITIAL_ROWS, NOT_READ, np.int32)
+        self._observed_ms = np.zeros(INITIAL_ROWS, np.int64)
+        self._releases = np.zeros(INITIAL_ROWS, np.int32)
         self._sets = _DocumentSets()
         self._max_sets = SPARE_SETS
 
@@ -173,7 +173,7 @@ class NodeDocuments:
     def _reserve(self, rows: int) -> None:
         missing_rows = rows - len(self._host)
         if missing_rows > 0:
-            added = (0, max(missing_rows, int(len(self._host) * GROWTH)))
+            added = (0, max(missing_rows, int(len(self._host) * GROWTH_FRACTION)))
             self._host = np.pad(self._host, added, constant_values=NOT_READ)
             self._observed_ms = np.pad(self._observed_ms, added)
             self._releases = np.pad(self._releases, added)

@@ -43,7 +43,7 @@ from controller.fleet.facts import domains_of, home_of
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import Change
-from controller.readmodel.ids import GROWTH
+from controller.readmodel.ids import GROWTH_FRACTION
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
@@ -251,7 +251,7 @@ class LiveSboms:
         rows = len(self._replica.nodes.columns)
         if rows > len(self._checked):
             self._checked = np.pad(
-                self._checked, (0, int(rows * (1 + GROWTH)) - len(self._checked))
+                self._checked, (0, int(rows * (1 + GROWTH_FRACTION)) - len(self._checked))
             )
         return self._checked
 

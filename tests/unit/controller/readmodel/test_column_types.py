@@ -7,7 +7,7 @@ import pytest
 
 from controller.readmodel.column_types import ColumnSpec
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.drift_cache import Basis
+from controller.readmodel.drift_cache import RowInputs
 from controller.readmodel.fields import BY_NAME, FIELDS
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
 from controller.readmodel.stored_summary import pack, unpack
@@ -30,7 +30,7 @@ def test_a_number_that_does_not_fit_is_clamped_and_an_enum_is_unspecified(
 @pytest.mark.parametrize("column", INTEGERS, ids=lambda column: column.name)
 def test_zero_is_not_stored_as_unset(column: ColumnSpec) -> None:
     summary = NodeSummary("d")._replace(**{column.name: 0})  # type: ignore[arg-type]
-    assert unpack("d", pack(summary, Basis())) == (summary, Basis())
+    assert unpack("d", pack(summary, RowInputs())) == (summary, RowInputs())
 
 
 def test_no_two_fields_share_a_name() -> None:

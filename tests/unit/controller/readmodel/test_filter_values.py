@@ -8,7 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.readmodel.filter_syntax import duration_of, text_test, time_of, version_test
+from controller.readmodel.filter_syntax import (
+    parse_duration,
+    parse_time,
+    text_predicate,
+    version_predicate,
+)
 
 
 @pytest.mark.parametrize(
@@ -23,7 +28,7 @@ from controller.readmodel.filter_syntax import duration_of, text_test, time_of, 
     ],
 )
 def test_times(text: str, read: tuple[int, bool] | None) -> None:
-    assert time_of(text) == read
+    assert parse_time(text) == read
 
 
 @pytest.mark.parametrize(
@@ -31,21 +36,21 @@ def test_times(text: str, read: tuple[int, bool] | None) -> None:
     [("90s", 90_000), ("1h30m", 5_400_000), ("0.5ms", 0.5), ("90", None), ("1h" * 33, None)],
 )
 def test_durations(text: str, milliseconds: float | None) -> None:
-    assert duration_of(text) == milliseconds
+    assert parse_duration(text) == milliseconds
 
 
 @given(st.text("ab*", max_size=8), st.text("ab", max_size=8))
 def test_wildcards_stand_for_anything(value: str, held: str) -> None:
     meant = re.fullmatch(".*".join(map(re.escape, value.split("*"))), held) is not None
-    assert text_test(value, "=")(held) == meant
+    assert text_predicate(value, "=")(held) == meant
 
 
 def test_many_wildcards_cost_no_more_than_one() -> None:
-    assert not text_test("*a" * 1000 + "*b", "=")("a" * 100_000)
+    assert not text_predicate("*a" * 1000 + "*b", "=")("a" * 100_000)
 
 
 def test_versions_are_ordered_within_their_component() -> None:
-    below = version_test("rempart-1.10.0", "<")
+    below = version_predicate("rempart-1.10.0", "<")
     assert below is not None
     assert below("rempart-1.9.0")
     assert not below("rempart-1.10.0")
@@ -53,7 +58,7 @@ def test_versions_are_ordered_within_their_component() -> None:
 
 
 def test_what_is_no_version_has_no_order_but_may_be_equal() -> None:
-    assert version_test("latest", "<") is None
-    same = version_test("latest", "=")
+    assert version_predicate("latest", "<") is None
+    same = version_predicate("latest", "=")
     assert same is not None
     assert same("latest")

@@ -6,7 +6,7 @@ import pytest
 from controller.fleet.twin.component_views import ByComponent, by_component
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Mask, compile_filter
-from controller.readmodel.grouping import Counts, Grouping
+from controller.readmodel.grouping import GroupCounts, Grouping
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidField
@@ -51,25 +51,25 @@ def everything(at: Snapshot) -> Mask:
 async def test_nodes_are_counted_by_value_the_largest_group_first(at: Snapshot) -> None:
     sums = await Grouping("region").sums(at, everything(at), 10)
     assert [(each.value, each.counts) for each in sums.groups] == [
-        ("", Counts(nodes=2, drifting=1, not_live=1)),
-        ("north", Counts(nodes=2, drifting=1, not_live=0)),
-        ("south east", Counts(nodes=1, drifting=0, not_live=1)),
+        ("", GroupCounts(nodes=2, drifting=1, not_live=1)),
+        ("north", GroupCounts(nodes=2, drifting=1, not_live=0)),
+        ("south east", GroupCounts(nodes=1, drifting=0, not_live=1)),
     ]
-    assert sums.other == Counts()
-    assert sums.total == Counts(nodes=5, drifting=2, not_live=2)
+    assert sums.other == GroupCounts()
+    assert sums.total == GroupCounts(nodes=5, drifting=2, not_live=2)
 
 
 async def test_groups_beyond_the_limit_are_counted_together(at: Snapshot) -> None:
     sums = await Grouping("domain").sums(at, everything(at), 1)
     assert [each.value for each in sums.groups] == ["a"]
-    assert sums.other == Counts(nodes=2, drifting=1, not_live=1)
+    assert sums.other == GroupCounts(nodes=2, drifting=1, not_live=1)
 
 
 async def test_only_fitting_nodes_are_counted(at: Snapshot) -> None:
     sums = await Grouping("mode").sums(at, at.columns.in_domains({"b"}), 10)
     assert [(each.value, each.counts.nodes) for each in sums.groups] == [("", 1)]
     nobody = await Grouping("mode").sums(at, at.columns.in_domains({"nowhere"}), 10)
-    assert (nobody.groups, nobody.total) == ([], Counts())
+    assert (nobody.groups, nobody.total) == ([], GroupCounts())
 
 
 @pytest.mark.parametrize(

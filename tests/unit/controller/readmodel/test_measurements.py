@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
-from controller.readmodel.node_summary import MAX_AHEAD_S, summarise
-from controller.readmodel.summariser import Summariser
+from controller.readmodel.node_summary import MAX_AHEAD_S, summarize_node
+from controller.readmodel.summariser import Summarizer
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
@@ -38,7 +38,7 @@ def test_rows_are_always_those_of_whole_nodes(seed: int, pauses: int) -> None:
         follower.settle()
         analyzer = DriftAnalyzer(fleet.state, fleet.controller.now_ms)
         nodes = filter(None, (find_node(fleet.state, subject) for subject in fleet.homes))
-        whole = {node.node_id: summarise(fleet.state, analyzer, node) for node in nodes}
+        whole = {node.node_id: summarize_node(fleet.state, analyzer, node) for node in nodes}
         assert contents(follower.live.columns) == whole
     check_totals(follower.live.columns)
 
@@ -81,7 +81,7 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     told: list[Change] = []
     with (
         patch.object(
-            Summariser, "summarise", autospec=True, side_effect=Summariser.summarise
+            Summarizer, "summarise", autospec=True, side_effect=Summarizer.summarise
         ) as read,
         follower.live.listen(lambda _, change: told.append(change)),
     ):

@@ -15,7 +15,7 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
-from controller.readmodel.ordering import cursor_of, next_rows, parse_order, read_cursor
+from controller.readmodel.ordering import build_cursor, next_rows, parse_order, read_cursor
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 from tests.examples import examples
@@ -85,7 +85,7 @@ def test_pages_joined_are_all_nodes_in_order(
         found += [made.ids.id_of(int(row)) for row in rows]
         if len(rows) < size:
             break
-        cursor = read_cursor(json.dumps(cursor_of(at, int(rows[-1]), fields)), fields)
+        cursor = read_cursor(json.dumps(build_cursor(at, int(rows[-1]), fields)), fields)
         now_ms += 500  # ages grow between pages
     if any(down for _, down in order):
         # sorted() keeps the order of equal ones when it is reversed; so do pages.
@@ -100,7 +100,7 @@ def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
     order = parse_order("score desc")
     at = Snapshot(made, 0, {})
     rows = next_rows(at, made.column("present"), order, None, 2)
-    cursor = cursor_of(at, int(rows[-1]), order)
+    cursor = build_cursor(at, int(rows[-1]), order)
 
     made.put("b", None)
     made.put("aa", NodeSummary("d", drift_score=2.0))

@@ -22,7 +22,7 @@ from controller.fleet.twin.history import Histories
 from controller.readmodel import live_columns
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import READ
-from controller.readmodel.drift_cache import Basis, DomainInputs
+from controller.readmodel.drift_cache import DomainInputs, RowInputs
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.store import store
@@ -319,10 +319,10 @@ def test_summary_is_the_same_once_stored(fleet: RandomFleet) -> None:
         assert unpack(summary.domain, pack(summary, basis)) == (summary, basis)
     full = NodeSummary._make(_DISTINCT)
     assert unpack(
-        "d", pack(full, Basis(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"))
+        "d", pack(full, RowInputs(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"))
     ) == (
         full,
-        Basis(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"),
+        RowInputs(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"),
     )
 
 

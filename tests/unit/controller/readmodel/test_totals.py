@@ -11,7 +11,7 @@ import pytest
 
 from controller.fleet.twin.component_views import by_component
 from controller.readmodel.node_summary import NodeSummary
-from controller.readmodel.totals import DISTRIBUTIONS, MAX_GROUPS, MIN_GROUP_SIZE, Sums, Totals
+from controller.readmodel.totals import DISTRIBUTIONS, MAX_GROUPS, MIN_GROUP_SIZE, NodeSums, Totals
 from tests.examples import seeds
 
 DOMAINS = range(1, 13)
@@ -30,7 +30,7 @@ def node(chance: random.Random, domain: int) -> NodeSummary:
     )
 
 
-def shown(sums: Sums) -> Any:
+def shown(sums: NodeSums) -> Any:
     return sums.nodes, sums.by("mode"), {n: sums.distributions[n] for n in DISTRIBUTIONS}
 
 

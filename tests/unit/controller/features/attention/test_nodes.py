@@ -49,7 +49,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.history import Histories
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.node_summary import summarise
+from controller.readmodel.node_summary import summarize_node
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
@@ -134,7 +134,7 @@ class Node:
         sources.begin(now_ms)
         _, result = sources.evaluate(NODE)
         at, columns, undecided = find_node(state, NODE), NodeColumns(), list[str]()
-        columns.put("n1", at and summarise(state, DriftAnalyzer(state, now_ms), at))
+        columns.put("n1", at and summarize_node(state, DriftAnalyzer(state, now_ms), at))
         reads = self.history_reads
         queue = AttentionQueue(lambda source: sources.evaluate(source)[1].conditions, 1)
         screening = Screening(columns, queue, lambda _: True, undecided.extend)

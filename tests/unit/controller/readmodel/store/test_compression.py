@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from controller.readmodel.store.file import Compression, dictionary_of
+from controller.readmodel.store.file import Compression, train_dictionary
 
 ROWS = [
     f"node {number} of the zone reports version 2.{number % 7} and is healthy, as it was before".encode()
@@ -15,7 +15,7 @@ ROWS = [
 
 def test_what_was_packed_comes_back_in_every_form() -> None:
     noise = random.Random(1).randbytes(500)
-    trained = Compression(dictionary_of(ROWS))
+    trained = Compression(train_dictionary(ROWS))
     for compression in (Compression(), trained):
         for data in (b"", b"short", noise, ROWS[0]):
             assert compression.unpack(compression.pack(data)) == data
@@ -24,7 +24,7 @@ def test_what_was_packed_comes_back_in_every_form() -> None:
 
 def test_rows_from_before_the_dictionary_can_still_be_read() -> None:
     old = Compression().pack(ROWS[0])
-    assert Compression(dictionary_of(ROWS)).unpack(old) == ROWS[0]
+    assert Compression(train_dictionary(ROWS)).unpack(old) == ROWS[0]
 
 
 @pytest.mark.parametrize("packed", [b"", b"\7abc", b"\1abc", b"\2abc"])
@@ -34,4 +34,4 @@ def test_what_was_not_packed_here_is_refused(packed: bytes) -> None:
 
 
 def test_rows_with_nothing_in_common_make_no_dictionary() -> None:
-    assert dictionary_of([b"a"]) == b""
+    assert train_dictionary([b"a"]) == b""

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import controller.readmodel.store.store as under_test
-from controller.readmodel.store.connections import StoreDamaged, StoreInUse
-from controller.readmodel.store.file import Batch, StoreFile
+from controller.readmodel.store.connections import StoreFileCorrupt, StoreInUse
+from controller.readmodel.store.file import StoreBatch, StoreFile
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
@@ -125,7 +125,7 @@ async def test_store_of_another_format_or_of_other_meaning_is_discarded(
     again = Opened(path, log)
     assert await again.open() == 0
     await again.store.close()
-    monkeypatch.setattr(under_test, "MEANING", "another release's")
+    monkeypatch.setattr(under_test, "MERGE_RULES_DIGEST", "another release's")
     last = Opened(path, log)
     assert await last.open() == 0
     await last.store.close()
@@ -151,10 +151,10 @@ async def test_file_that_cannot_be_read_any_more_ends_the_process_and_is_made_an
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE subjects SET aspects = x'0942'")
     connection.close()
-    with pytest.raises(StoreDamaged, match="made anew from the log"):
+    with pytest.raises(StoreFileCorrupt, match="made anew from the log"):
         one.state.winner(Key(ROOT, "nodes/n1", NODE_SPEC))
     log.write("nodes/n99", NODE_SPEC, node_pb2.NodeSpec())
-    with pytest.raises(StoreDamaged):
+    with pytest.raises(StoreFileCorrupt):
         one.follow()
     await one.store.close()
     again = Opened(path, log)
@@ -169,7 +169,7 @@ async def test_disk_that_refuses_is_asked_again_and_nothing_is_cooled_meanwhile(
     monkeypatch.setattr(under_test, "RETRY_S", 0.01)
     write, tries = StoreFile.write, []
 
-    def refuse(file: StoreFile, batch: Batch) -> object:
+    def refuse(file: StoreFile, batch: StoreBatch) -> object:
         tries.append(1)
         if len(tries) < 3:
             raise sqlite3.OperationalError("disk I/O error")
@@ -186,7 +186,7 @@ async def test_disk_that_refuses_is_asked_again_and_nothing_is_cooled_meanwhile(
 async def test_replay_does_not_wait_for_a_disk_that_takes_no_writes(
     opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(file: StoreFile, batch: Batch) -> object:
+    def refuse(file: StoreFile, batch: StoreBatch) -> object:
         raise sqlite3.OperationalError("database or disk is full")
 
     monkeypatch.setattr(under_test, "MAX_CHANGED_SUBJECTS", 10)
