@@ -107,11 +107,11 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
     Exits with code 75 after a temporary failure, which a restart may fix, and with code 78 if the configuration is
     invalid.
     """
-    with gc_tuning.loading():
+    with gc_tuning.freeze_after_imports():
         from controller import app  # Imported lazily to keep frequent `health` probes fast.
 
     logs.set_up(log_level)
-    gc_tuning.begin()
+    gc_tuning.set_normal_thresholds()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     os.umask(0o077)  # Make all of the controller's files private, wherever they are stored.
     try:

@@ -288,24 +288,24 @@ class Installation:
             return ensure_authority_key(self.ca_key)
 
     def write_keys(
-        self, signer: Ed25519Signer, authority: Authority, roots: Sequence[x509.Certificate]
+        self, signer: Ed25519Signer, ca: Authority, roots: Sequence[x509.Certificate]
     ) -> None:
         """Creates the key store with the signing key, the CA, the trusted roots and a new replica certificate."""
         with as_service_user():
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
             store = KeyStore(self.data_dir)
             seed_entry = seed_entry_name(controller_id_for_domain(self.domain))
-            store.begin(signer, {CA_ENTRY: ca_to_pem(authority), seed_entry: new_seed()})
-            self.write_certificate(store, authority, controller_id_for_domain(self.domain))
+            store.begin(signer, {CA_ENTRY: ca_to_pem(ca), seed_entry: new_seed()})
+            self.write_certificate(store, ca, controller_id_for_domain(self.domain))
             store.write_roots(roots)
 
-    def write_certificate(self, store: KeyStore, authority: Authority, name: str) -> None:
+    def write_certificate(self, store: KeyStore, ca: Authority, name: str) -> None:
         """Issues and stores this replica's certificate. `name` is the controller ID."""
         key = new_tls_key()
         # Clients verify the domain's server name. The CA is not permitted to issue for the host's own DNS name.
         servers = ServerNames(ip=[self.host] if is_ip_address(self.host) else [])
-        leaf = authority.issue(key.public_key(), Kind.CONTROLLER, name, utc_now(), servers=servers)
-        store.write_identity(to_pem(key), (leaf, *authority.intermediates))
+        leaf = ca.issue(key.public_key(), Kind.CONTROLLER, name, utc_now(), servers=servers)
+        store.write_identity(to_pem(key), (leaf, *ca.intermediates))
 
     def write_public_file(self, name: str, content: bytes) -> str:
         """Writes a world-readable file to the configuration directory and returns its path."""

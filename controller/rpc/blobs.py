@@ -15,7 +15,7 @@ from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.restricted_data import check_reader
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
@@ -25,7 +25,7 @@ from federation.state.state import FederationState
 from souverix.v1 import node_pb2, observation_pb2
 
 
-class BlobDownloads(Part):
+class BlobDownloads(ServicePart):
     """Handles downloads from this controller's blob store."""
 
     def __init__(self, replica: Replica, blobs: BlobStore) -> None:

@@ -34,7 +34,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.replica.replica import Replica
 from controller.rpc.current_reads import CurrentReads
 from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
-from controller.scheduling.time_slices import CALLS
+from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
 from federation.errors import FederationError
@@ -389,7 +389,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
 
     def _unary(self, method: str, handler: Any) -> Any:
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
-            CALLS.count += 1
+            RPC_COUNTER.count += 1
             with identity_scope():
                 try:
                     if method == PRESENT_GRANT:

@@ -28,7 +28,7 @@ from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.scopes import asks_for_past
+from controller.rpc.scopes import is_historical_request
 from federation.state.state import FederationState
 from souverix.v1 import domain_pb2
 
@@ -328,7 +328,7 @@ def governing_ancestors(
 
 def _uses_node_index(method: str, request: Any) -> bool:
     """Returns whether a read uses the live node index."""
-    if asks_for_past(request):
+    if is_historical_request(request):
         return False
     if getattr(request, "node_filter", ""):
         return True

@@ -32,8 +32,8 @@ from controller.replica.replica import Replica
 from controller.replica.retention import ArchivePruner
 from controller.rpc.calls import RejectionAudit
 from controller.rpc.listeners import Listeners
-from controller.rpc.services import LocalCalls, Part
-from controller.scheduling.tasks import cancel_and_wait, failure_of
+from controller.rpc.services import LocalCalls, ServicePart
+from controller.scheduling.tasks import cancel_and_wait, get_task_error
 from controller.sync.bundle.needed import find_rollback_payloads
 from controller.sync.content.kept_payloads import ReplicatedPayloads
 from controller.sync.content.payload_rights import PayloadAuthorizer
@@ -137,7 +137,7 @@ class Host:
 
     # Extension points for features.
 
-    def serve(self, file: ModuleType, *parts: Part, machines_only: bool = False) -> None:
+    def serve(self, file: ModuleType, *parts: ServicePart, machines_only: bool = False) -> None:
         """Serves the gRPC service defined in the generated module `file`, with handlers from `parts`.
 
         With `machines_only`, the service is not exposed on `listen.user_address`. Raises `NotImplementedError` if a
@@ -220,7 +220,7 @@ class Host:
         self._is_serving.set_result(None)
 
     def _record_failure(self, task: asyncio.Task[None]) -> None:
-        error = failure_of(task)
+        error = get_task_error(task)
         if error is not None and not self.failure.done():
             self.failure.set_result(error)
 

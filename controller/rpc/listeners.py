@@ -22,7 +22,7 @@ from controller.rpc.health import HealthStatus
 from controller.rpc.health_listener import HealthListener
 from controller.rpc.listening import STOP_GRACE_S, GenericRegistration, listen, new_server
 from controller.rpc.reflection import CommentedPool
-from controller.rpc.services import Part, Services
+from controller.rpc.services import ServicePart, Services
 from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.channels import ListenerTls
 
@@ -72,7 +72,7 @@ class Listeners:
         self._admin: grpc.aio.Server | None = None
         self._streams = GenericRegistration([self._main])
 
-    def add(self, file: FileDescriptor, *parts: Part, machines_only: bool) -> None:
+    def add(self, file: FileDescriptor, *parts: ServicePart, machines_only: bool) -> None:
         """Adds the service defined in `file`. Raises `NotImplementedError` if a method has no handler."""
         self.services.add(file, *parts, to=[self._main] if machines_only else self._servers)
 

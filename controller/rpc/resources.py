@@ -27,9 +27,9 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import paginate
 from controller.rpc.rules.table import RULES
-from controller.rpc.scopes import Scope
-from controller.rpc.services import Handler, Part
-from controller.rpc.watching import Watch, reply_of
+from controller.rpc.scopes import DomainScope
+from controller.rpc.services import Handler, ServicePart
+from controller.rpc.watching import Watch, to_watch_response
 from controller.rpc.writes import write
 from federation.errors import AlreadyExists, InvalidField
 from federation.events.aspects import EXISTENCE
@@ -40,7 +40,7 @@ from souverix.internal.v1 import facts_pb2
 M = TypeVar("M", bound=Message)
 
 
-class ResourceMethods(Part, Generic[M]):
+class ResourceMethods(ServicePart, Generic[M]):
     """The standard API methods for one resource kind."""
 
     kind: ClassVar[ResourceKind[Any]]
@@ -80,7 +80,7 @@ class ResourceMethods(Part, Generic[M]):
         """Returns whether the resource matches a list or watch request."""
         return True
 
-    def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
+    def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
         """Returns the sorted names of all resources that may match a list or watch request."""
         return self.kind.names_in(self._state, scope.domains())
 
@@ -164,7 +164,7 @@ class ResourceMethods(Part, Generic[M]):
         response = type(create_response(request))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         async for step in watch.steps(request.resume_token):
-            yield reply_of(step, response)
+            yield to_watch_response(step, response)
 
     # Helpers for custom methods in subclasses.
 
@@ -266,7 +266,7 @@ class _ResourceView(Generic[M]):
     def __init__(self, methods: ResourceMethods[M], replica: Replica, request: Any) -> None:
         self._methods = methods
         self._state = replica.state
-        self._scope = Scope(replica, request)
+        self._scope = DomainScope(replica, request)
         self._request = request
 
     def items(self) -> Sequence[str]:

@@ -1,4 +1,4 @@
-"""The domains that a list or a watch covers, by `domain` and `include_subtree`. Without `domain`: all known here."""
+"""Resolves a list or watch request's `domain` and `include_subtree` fields. An empty `domain` selects all domains."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from federation.state.retirement import domains_retired_after
 from federation.state.state import FederationState
 
 
-class Scope:
-    """The domains that one request covers. One for a past time also covers those that were retired since.
+class DomainScope:
+    """The domains that a request covers. A historical request also covers domains that have since been retired.
 
-    Raises `InvalidWrite` or `NotFound` for an invalid domain.
+    The constructor raises `InvalidWrite` or `NotFound` for an invalid domain.
     """
 
     def __init__(self, replica: Replica, request: Any) -> None:
@@ -31,35 +31,35 @@ class Scope:
         """Returns the covered domains."""
         if self._domain and not self._include_subtree:
             return [self._domain]
-        present = self._tree.subtree(self._domain) if self._domain else self._authority.records
-        return [*present, *filter(self.holds, self._retired_since)]
+        live_domains = self._tree.subtree(self._domain) if self._domain else self._authority.records
+        return [*live_domains, *filter(self.holds, self._retired_since)]
 
     def holds(self, domain: str) -> bool:
-        """Tells whether the request covers this domain."""
+        """Returns whether the request covers `domain`."""
         if not self._domain or domain == self._domain:
             return True
         return self._include_subtree and self._authority.is_within(domain, self._domain)
 
 
 def retired_since(state: FederationState, request: Any) -> list[str]:
-    """Returns the domains that were retired after the `as_of_time` of a request; none if it asks for the present."""
-    if not asks_for_past(request):
+    """Returns the domains retired after the request's `as_of_time`, or an empty list if that field is unset."""
+    if not is_historical_request(request):
         return []
     return domains_retired_after(state, request.as_of_time.ToMilliseconds())
 
 
-def asks_for_past(request: Any) -> bool:
-    """Tells whether a request has an `as_of_time`."""
+def is_historical_request(request: Any) -> bool:
+    """Returns whether a request sets `as_of_time`."""
     return "as_of_time" in request.DESCRIPTOR.fields_by_name and request.HasField("as_of_time")
 
 
 def domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:
-    """Returns a test for the domains that a request covers.
+    """Returns a predicate for the domains that a request covers.
 
-    Unlike `Scope`, it accepts a domain that is not known here. Raises `InvalidWrite` for an invalid id.
+    Unlike `DomainScope`, this accepts an unknown domain. Raises `InvalidWrite` for an invalid ID.
     """
-    top: str = request.domain
-    check_domain_filter(top)
-    if top and request.include_subtree:
-        return lambda domain: replica.state.authority.is_within(domain, top)
-    return lambda domain: top in ("", domain)
+    requested_domain: str = request.domain
+    check_domain_filter(requested_domain)
+    if requested_domain and request.include_subtree:
+        return lambda domain: replica.state.authority.is_within(domain, requested_domain)
+    return lambda domain: requested_domain in ("", domain)

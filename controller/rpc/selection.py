@@ -1,4 +1,4 @@
-"""Selects nodes by the `node_filter` and the `as_of_time` of a request. All projections use this."""
+"""Selects nodes by a request's `node_filter` and `as_of_time`. Shared by all projections."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from controller.readmodel.subset import ROWS_PER_SLICE
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import columns_at, freshness_at, parse_as_of_time_ms
-from controller.rpc.scopes import asks_for_past
+from controller.rpc.scopes import is_historical_request
 from federation.errors import InvalidWrite
 
 
-class Selection(NamedTuple):
-    """The rows of some nodes, and what was known at the requested time. Rows that are added later are not in `mask`."""
+class NodeSelection(NamedTuple):
+    """The selected rows of the node index, with the state at the requested time. `mask` excludes rows added later."""
 
     facts: Facts
     freshness: Freshness
@@ -30,7 +30,7 @@ class Selection(NamedTuple):
     mask: Mask
 
     def has(self, subject: str) -> bool:
-        """Tells whether a node ("nodes/{id}") is selected."""
+        """Returns whether a node ("nodes/{id}") is selected."""
         row = self.columns.ids.row_of(subject.partition("/")[2])
         return row is not None and row < len(self.mask) and bool(self.mask[row])
 
@@ -43,27 +43,27 @@ class Selection(NamedTuple):
         return subjects
 
 
-async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -> Selection:
-    """Returns the nodes of some domains that a request selects. The caller must be allowed to see these domains.
+async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -> NodeSelection:
+    """Returns the nodes in `domains` that match a request. The caller must have authorized access to the domains.
 
-    Raises `InvalidWrite` for an invalid filter, and for a past time what `columns_at` raises.
+    Raises `InvalidWrite` for an invalid filter. A historical request can also raise the errors of `columns_at`.
     """
-    matches = _filter_of(request)
+    matches = _compile_node_filter(request)
     facts: Facts
-    if asks_for_past(request):
+    if is_historical_request(request):
         time_ms = parse_as_of_time_ms(request)
-        past, columns = await columns_at(replica, domains, time_ms)
-        facts, freshness = past, freshness_at(replica, past, time_ms)
+        view, columns = await columns_at(replica, domains, time_ms)
+        facts, freshness = view, freshness_at(replica, view, time_ms)
     else:
         await replica.nodes.caught_up()
         facts, freshness, columns = replica.state, current_freshness(replica), replica.nodes.columns
     mask = columns.in_domains(set(domains))
     if matches is not None:
         mask &= matches(Snapshot(columns, freshness.now_ms, freshness.cut_off(domains)), ALL_ROWS)
-    return Selection(facts, freshness, columns, mask)
+    return NodeSelection(facts, freshness, columns, mask)
 
 
-def _filter_of(request: Any) -> Filter | None:
+def _compile_node_filter(request: Any) -> Filter | None:
     text = getattr(request, "node_filter", "")
     try:
         return compile_filter(text) if text else None

@@ -1,7 +1,7 @@
-"""Connects the services of the contract with their handlers.
+"""Binds the API's gRPC methods to their handlers.
 
-A handler takes a request and the caller, and returns the response, or yields the responses of a stream. The method
-`GetGraph` is handled by the attribute `get_graph` of one of the service's parts.
+A handler receives the request and the caller, and returns a response or yields a stream of responses. Handlers are
+found by name: `GetGraph` is handled by the `get_graph` method of one of the service's parts.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from federation.errors import FederationError
 Handler = Callable[[Any, Caller], Awaitable[Message] | AsyncIterator[Message]]
 
 
-class Part:
-    """Handles some methods of a service."""
+class ServicePart:
+    """Base class for objects that implement some of a service's methods."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -42,14 +42,16 @@ class Part:
 
 
 class Services:
-    """The services of one replica that take requests of users and programs."""
+    """The registry of a replica's client-facing services."""
 
     def __init__(self, replica: Replica) -> None:
         self._anchors = TokenAnchors(replica)
         self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {}
 
-    def add(self, file: FileDescriptor, *parts: Part, to: Sequence[grpc.aio.Server]) -> None:
-        """Adds the service of a file to servers. Raises `NotImplementedError` if no part handles one of its methods."""
+    def add(self, file: FileDescriptor, *parts: ServicePart, to: Sequence[grpc.aio.Server]) -> None:
+        """Adds the service in `file` to the servers in `to`. Raises `NotImplementedError` if a method has no
+        handler.
+        """
         handlers = {}
         (service,) = file.services_by_name.values()
         for method in service.methods:
@@ -72,9 +74,9 @@ class Services:
         return list(dict.fromkeys(name.split("/")[1] for name in self._methods))
 
     def write(self, name: str) -> tuple[type[Message], Callable[..., Awaitable[Message]]] | None:
-        """Returns the type of the request and the handler of a write, which controllers forward to each other.
+        """Returns the request type and handler of a forwardable write method, or None for any other method.
 
-        A write is a unary method whose request has a `request_id`. Returns None for other methods.
+        A write method is a unary method whose request has a `request_id`.
         """
         method, handler = self._methods.get(name, (None, None))
         if method is None or method.client_streaming or method.server_streaming:
@@ -103,12 +105,12 @@ def _rpc_handler(method: MethodDescriptor, handler: Any) -> grpc.RpcMethodHandle
     return getattr(grpc, f"{kind}_rpc_method_handler")(
         call,
         request_deserializer=message_factory.GetMessageClass(method.input_type).FromString,
-        response_serializer=_encoded,
+        response_serializer=_serialize_response,
     )
 
 
-def _encoded(response: Message | bytes) -> bytes:
-    """Serialises a response, unless it is serialised already, as responses shared by many callers may be."""
+def _serialize_response(response: Message | bytes) -> bytes:
+    """Serialises a response. Responses that many callers share may already be serialised."""
     return response if isinstance(response, bytes) else response.SerializeToString()
 
 
@@ -127,22 +129,25 @@ class LocalCalls:
         error: ServiceError | FederationError,
         request: Any = None,
     ) -> None:
-        """Audits that a peer's write or request for data, or an item of a batch, was refused."""
+        """Audits the rejection of a peer's request or a batch item. See `RejectionAudit.record` for the arguments.
+
+        `request`, if given, supplies the resource name.
+        """
         await self._audit.note(method, caller, error, request)
 
     async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
-        """Executes a call and returns the serialised response.
+        """Executes a forwarded write and returns the serialised response.
 
-        Raises the handler's errors, and `ServiceError` if the method cannot be called.
-
-        Refusals are audited here, because the forwarding controllers do not know the reason.
+        Raises the handler's errors, or `ServiceError` for an unknown method or malformed request. This controller
+        audits rejections, because the forwarding controllers do not know the reason.
         """
         write = self._services.write(method)
         if write is None:
             raise ServiceError(
                 grpc.StatusCode.UNIMPLEMENTED,
                 "METHOD_UNKNOWN",
-                f"{method} is not known to this controller; the controllers' versions differ",
+                f"this controller does not support {method}; the forwarding controller runs a "
+                "different version",
             )
         request_type, handler = write
         try:
@@ -151,7 +156,7 @@ class LocalCalls:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "MALFORMED",
-                f"the request of {method} is malformed",
+                f"failed to parse the forwarded {method} request",
             ) from error
         reject_unknown_fields(parsed)
         try:

@@ -1,4 +1,4 @@
-"""Refuses a write with templates that no node can fill. They are compiled in a child process, never in this one."""
+"""Rejects writes with templates that cannot be rendered. Templates are only ever compiled in a child process."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from souverix.templates.rendering import RendererFailed, check, render
 from souverix.trust.documents import document_of
 from souverix.trust.secret_values import has_secrets
 
-#: One child at a time, so that templates cannot take all processors, or the threads of other work.
+#: Limits checks to one child process at a time, so that they cannot exhaust the CPUs or the shared thread pool.
 _CHECKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="templates")
 
 
 async def check_templates(request: Message) -> None:
-    """Checks all configurations that a request declares. Raises `InvalidWrite` and `ServiceError`."""
+    """Validates the templates in all of a request's configurations. Raises `InvalidWrite` or `ServiceError`."""
     if FILES_KEY.encode() not in request.SerializeToString():
         return
-    run, checked = asyncio.get_running_loop().run_in_executor, set[tuple[str, str]]()
-    for field, configuration in configurations_in(request):
+    run, checked_templates = asyncio.get_running_loop().run_in_executor, set[tuple[str, str]]()
+    for field, configuration in find_configurations(request):
         try:
             templates, values = split_configuration(document_of(configuration))
-            is_known = not (
-                has_secrets(values) or any("labels" in each for each in templates.values())
+            has_all_values = not (
+                has_secrets(values) or any("labels" in template for template in templates.values())
             )
-            # Only a command's document is whole. Any other can get values from another declaration.
-            if field == "document" and is_known:
+            # Only a command's document is complete enough to render. Other configurations can inherit values.
+            if field == "document" and has_all_values:
                 await run(_CHECKER, render, templates, values, {})
-            elif not checked.issuperset(templates.items()):
+            elif not checked_templates.issuperset(templates.items()):
                 await run(_CHECKER, check, templates)
-                checked.update(templates.items())
+                checked_templates.update(templates.items())
         except RendererFailed as error:
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE, "TEMPLATES_NOT_CHECKED", f"{error}; try again"
@@ -48,14 +48,14 @@ async def check_templates(request: Message) -> None:
             raise InvalidWrite(str(error), field=field) from error
 
 
-def configurations_in(message: Any) -> Iterator[tuple[str, Struct]]:
-    """Yields the configurations that a message declares, each after the name of its field."""
+def find_configurations(message: Any) -> Iterator[tuple[str, Struct]]:
+    """Yields (field name, configuration) for every configuration in a message, at any depth."""
     for field, value in message.ListFields():
         if isinstance(value, Struct):
             if field.name in ("configuration", "document"):
                 yield field.name, value
         elif field.message_type is not None and field.name != "actual_state":
             items = value if field.is_repeated else [value]
-            for each in items.values() if isinstance(items, Mapping) else items:
-                if isinstance(each, Message):
-                    yield from configurations_in(each)
+            for element in items.values() if isinstance(items, Mapping) else items:
+                if isinstance(element, Message):
+                    yield from find_configurations(element)

@@ -21,7 +21,7 @@ from controller.eventlog.errors import HashUnknown
 from controller.eventlog.port import Head
 from controller.replica.replica import Replica
 from controller.rpc.paging import invalid_token_error
-from controller.rpc.watching import token_expired
+from controller.rpc.watching import token_expired_error
 
 _ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9]{1,20}\.([0-9]{1,20})\.[0-9a-f]+)")
 
@@ -30,7 +30,7 @@ _HASH_PREFIX_BYTES = 8
 
 
 class TokenAnchors:
-    """Adds anchors to the resume tokens that one replica sends, and verifies those that it receives."""
+    """Adds anchors to outgoing resume tokens and verifies the anchors of incoming tokens."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -42,9 +42,10 @@ class TokenAnchors:
         request: Any,
         caller: Caller,
     ) -> AsyncGenerator[Any, None]:
-        """Yields the responses of a watch's `handler`, which sees tokens without anchors.
+        """Yields the responses of a watch `handler`, which only sees tokens without anchors.
 
-        Raises `InvalidField` for a malformed token, `ServiceError` for a token of another history, and `LogError`.
+        Raises `InvalidField` for a malformed token, `ServiceError` for a token from a different log history, or
+        `LogError`.
         """
         if request.resume_token:
             request.resume_token = await self._verify(request.resume_token)
@@ -56,13 +57,13 @@ class TokenAnchors:
                 yield response
 
     async def _verify(self, token: str) -> str:
-        """Returns the token without its anchor."""
+        """Verifies a token's anchor and returns the token without it."""
         match = _ANCHORED_TOKEN.fullmatch(token)
         if match is None:
             raise invalid_token_error("resume_token")
         position, anchor, next_offset = match.groups()
         if anchor != self._current_anchor() and anchor != await self._anchor_at(int(next_offset)):
-            raise token_expired(
+            raise token_expired_error(
                 "the event log was restored or replaced, or resume_token is too old"
             )
         return position

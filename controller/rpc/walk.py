@@ -1,4 +1,4 @@
-"""Reads the history of some keys from the log, event by event."""
+"""Traverses the event history of a set of keys."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from controller.readmodel.lineage import EventRef, causal_predecessors
 from controller.rpc.past import HistoricalEvent, HistoryReader
 
 
-class Walk:
-    """Follows events back to the events they replaced, newest commit first.
+class HistoryWalk:
+    """Follows events back to the events that they replaced, newest commit first.
 
-    Events of domains that the caller does not see count as missing.
+    Events in domains that the caller may not read are treated as missing.
     """
 
     def __init__(
-        self, reader: HistoryReader, starts: Iterable[EventRef], sees: DomainVisibility
+        self, reader: HistoryReader, starts: Iterable[EventRef], can_read: DomainVisibility
     ) -> None:
         self._reader = reader
-        self._sees = sees
+        self._sees = can_read
         self._known: set[EventRef] = set()
         self._heap: list[tuple[int, EventRef]] = []
         self._push(starts)
 
     @property
     def pending(self) -> list[EventRef]:
-        """Returns the places at which the walk continues."""
+        """The events from which the traversal will continue."""
         return [ref for _, ref in self._heap]
 
     async def events(self) -> AsyncGenerator[HistoricalEvent, None]:
-        """Yields events back to the log's start; `pending` never includes them. Raises `OutOfReach` or `LogError`."""
+        """Yields events, newest first, after removing them from `pending`. Raises `ReadLimitExceeded` or `LogError`."""
         while self._heap:
             event = await self._reader.event(self._heap[0][1])
             _, ref = heapq.heappop(self._heap)

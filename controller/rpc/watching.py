@@ -1,10 +1,14 @@
-"""Watches: send the current state, a bookmark, and then changes.
+"""Watch streams, which send the current state, then a bookmark, then every change.
 
-A resume token names a commit; everything before that commit was shown. A resumed watch shows every item
-that a later commit touched, in its current state. So a watch never misses a change, but may repeat one.
-Tokens are bound to the log and to the query. A token of another log, or from beyond this replica's end of
-the log, ends in OUT_OF_RANGE; the client then starts the watch again without a token. `token_anchors.py` detects
-tokens from before a restore.
+Invariant: a watch never misses a change, but may repeat one. A resume token contains a commit offset before which every
+change has been sent. A resumed watch sends the current state of every item changed at or after that offset.
+
+For example, commit 12 changes nodes A and B, and the client disconnects after receiving A. Its token still has offset
+12, so the resumed watch sends both A and B. Bookmarks and relisting follow the model of Kubernetes watches.
+
+Tokens are bound to the log and the query. A token from another log, or beyond the end of this replica's log, fails with
+OUT_OF_RANGE, and the client must restart the watch without a token. `token_anchors.py` detects tokens from before a
+restore.
 """
 
 from __future__ import annotations
@@ -28,43 +32,43 @@ from federation.state.state import Applied, FederationState
 R = TypeVar("R")
 T = TypeVar("T")
 Reply = TypeVar("Reply")
-Seen_co = TypeVar("Seen_co", covariant=True)
+Resource_co = TypeVar("Seen_co", covariant=True)
 
-#: Age in seconds at which a stream ends with a token. The client reconnects, which spreads load over the replicas and
-#: renews the permission check.
+#: Maximum duration of a watch, after which it ends with a bookmark. Reconnecting spreads clients across the replicas
+#: and authorizes them again.
 MAX_WATCH_AGE_S = 3600.0
 
-#: Longest time between bookmarks, in seconds. A client that is disconnected repeats at most this much.
+#: Maximum interval between bookmarks, which limits how much a reconnecting client receives twice.
 BOOKMARK_INTERVAL_S = 10.0
 
-#: Time between two polls for changes that no commit causes, in seconds.
+#: Polling interval for changes that are not caused by a commit.
 POLL_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Step(Generic[R]):
-    """One step of a watch. A bookmark has no item; an item that is no longer visible has no resource."""
+class WatchEvent(Generic[R]):
+    """A watch notification. A bookmark has no `item`, and a removal has no `resource`."""
 
     token: str
     item: str = ""
     resource: R | None = None
 
 
-def reply_of(step: Step[Any], response: type[Reply]) -> Reply:
-    """Converts a step to a response with `resume_token` and one of `bookmark`, `deleted` (a name) and `changed`."""
+def to_watch_response(event: WatchEvent[Any], response: type[Reply]) -> Reply:
+    """Converts a watch event to a response with `resume_token` and one of `bookmark`, `deleted` or `changed`."""
     kind: Any = response
-    reply: Any = kind(resume_token=step.token)
-    if not step.item:
+    reply: Any = kind(resume_token=event.token)
+    if not event.item:
         reply.bookmark = True
-    elif step.resource is None:
-        reply.deleted = step.item
+    elif event.resource is None:
+        reply.deleted = event.item
     else:
-        reply.changed.CopyFrom(step.resource)
+        reply.changed.CopyFrom(event.resource)
     return reply
 
 
-class View(Protocol[Seen_co]):
-    """Defines what a watch shows. Items are identified by strings."""
+class WatchView(Protocol[Resource_co]):
+    """Defines the contents of a watch. Items are identified by strings."""
 
     def items(self) -> Iterable[str]:
         """Returns all items that may be visible now, in display order."""
@@ -75,21 +79,21 @@ class View(Protocol[Seen_co]):
     def keys(self, item: str) -> Iterable[Key]:
         """Returns the keys that make up an item."""
 
-    def show(self, item: str) -> Seen_co | None:
+    def show(self, item: str) -> Resource_co | None:
         """Returns the current state of the item, or None if it is not visible."""
 
 
 class Watch(Generic[R]):
-    """One watch over the state of one replica. `log` is the nonce that identifies the log.
+    """A watch on a replica's state. `log_nonce` identifies the event log.
 
-    `poll` is called every second. It returns items that may have changed without a commit that touched them.
+    `poll`, if given, is called every second and returns the items that may have changed without a commit.
     """
 
     def __init__(
         self,
         state: FederationState,
         changes: Changes,
-        view: View[R],
+        view: WatchView[R],
         request: Message,
         log_nonce: bytes,
         poll: Callable[[], Awaitable[Iterable[str]]] | None = None,
@@ -105,34 +109,35 @@ class Watch(Generic[R]):
 
     async def steps(
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
-    ) -> AsyncGenerator[Step[R], None]:
-        """Yields steps until the stream is too old. Raises `InvalidWrite`, `ServiceError`, `SlowWatcher`."""
+    ) -> AsyncGenerator[WatchEvent[R], None]:
+        """Yields watch events for up to `max_age_s`. Raises `InvalidWrite`, `ServiceError` or `SlowWatcher`."""
         with self._changes.subscribe(views=True) as subscription:
-            since = self._tokens.offset_of(resume_token) if resume_token else None
+            resume_offset = self._tokens.offset_of(resume_token) if resume_token else None
             token = self._tokens.at()
-            if since is None:
+            if resume_offset is None:
                 for item in self._view.items():
                     resource = self._view.show(item)
                     if resource is not None:
                         self._sent.add(item)
-                        yield Step("", item, resource)
+                        yield WatchEvent("", item, resource)
             elif any(
-                self._is_newer(retirement_key(d), since) for d in self._state.authority.retired
+                self._is_newer(retirement_key(domain), resume_offset)
+                for domain in self._state.authority.retired
             ):
-                raise _ended_by_retirement()
+                raise _domain_retired_error()
             else:
                 self._resumed = True
-                for item in self._changed_since(since):
-                    step = self._step(item, resume_token)
-                    if step is not None:
-                        yield step
-            yield Step(token)
-            async for step in self._follow(subscription, token, max_age_s):
-                yield step
+                for item in self._changed_since(resume_offset):
+                    event = self._step(item, resume_token)
+                    if event is not None:
+                        yield event
+            yield WatchEvent(token)
+            async for event in self._follow(subscription, token, max_age_s):
+                yield event
 
     async def _follow(
         self, subscription: Subscription, token: str, max_age_s: float
-    ) -> AsyncGenerator[Step[R], None]:
+    ) -> AsyncGenerator[WatchEvent[R], None]:
         now = asyncio.get_running_loop().time
         deadline_s = now() + max_age_s
         next_bookmark_s = now() + BOOKMARK_INTERVAL_S
@@ -143,75 +148,77 @@ class Watch(Generic[R]):
                     max(0.0, min(next_bookmark_s, next_poll_s, deadline_s) - now())
                 )
             except SlowWatcher:
-                yield Step(token)
+                yield WatchEvent(token)
                 raise
             if applied is not None:
                 if applied.of(RETIREMENT):
-                    raise _ended_by_retirement()
+                    raise _domain_retired_error()
                 for item in dict.fromkeys(self._view.touched(applied)):
-                    step = self._step(item, token)
-                    if step is not None:
-                        yield step
+                    event = self._step(item, token)
+                    if event is not None:
+                        yield event
                 token = self._tokens.at(applied.offset + 1)
             if self._poll is not None and now() >= next_poll_s:
                 for item in await self._poll():
-                    step = self._step(item, token)
-                    if step is not None:
-                        yield step
-                        next_bookmark_s = now()  # It tells that these changes are complete.
+                    event = self._step(item, token)
+                    if event is not None:
+                        yield event
+                        next_bookmark_s = now()  # A bookmark marks the end of the polled changes.
                 next_poll_s = now() + POLL_INTERVAL_S
             if now() >= next_bookmark_s:
                 next_bookmark_s = now() + BOOKMARK_INTERVAL_S
-                yield Step(token)
-        yield Step(token)
+                yield WatchEvent(token)
+        yield WatchEvent(token)
 
-    def _step(self, item: str, token: str) -> Step[R] | None:
+    def _step(self, item: str, token: str) -> WatchEvent[R] | None:
         resource = self._view.show(item)
         if resource is not None:
             self._sent.add(item)
             self._hidden.discard(item)
-            return Step(token, item, resource)
-        # A resumed watch does not know which items it showed before. So it reports each invisible item as
-        # removed once.
+            return WatchEvent(token, item, resource)
+        # A resumed watch does not know which items the client has, so it reports each invisible item as removed once.
         was_sent = item in self._sent or (self._resumed and item not in self._hidden)
         self._sent.discard(item)
         self._hidden.add(item)
-        return Step(token, item) if was_sent else None
+        return WatchEvent(token, item) if was_sent else None
 
     def _changed_since(self, offset: int) -> list[str]:
         return [
-            i
-            for i in self._view.items()
-            if any(self._is_newer(k, offset) for k in self._view.keys(i))
+            item
+            for item in self._view.items()
+            if any(self._is_newer(key, offset) for key in self._view.keys(item))
         ]
 
     def _is_newer(self, key: Key, offset: int) -> bool:
-        """Tells whether a key may have changed since a commit. A timestamp cap can decide between concurrent values."""
+        """Returns whether a key may have changed at or after `offset`.
+
+        Always True for concurrent values, because a timestamp cap can change their winner without a write.
+        """
         siblings = self._state.siblings(key)
         if len(siblings) > 1:
             return True
         lane = key.aspect.lane
         for write in siblings:
             stream = self._state.streams.get(StreamId(key.domain, write.origin, lane))
-            written = stream.index.offset_of(write.sequence) if stream is not None else None
-            if written is None or written >= offset:
+            write_offset = stream.index.offset_of(write.sequence) if stream is not None else None
+            if write_offset is None or write_offset >= offset:
                 return True
         return False
 
 
-def _ended_by_retirement() -> ServiceError:
-    """A retirement removes items without a write of them, so no watch can list these changes."""
-    return token_expired("a domain was retired, with all that it held")
+def _domain_retired_error() -> ServiceError:
+    """Returns the error that forces a relist. Retiring a domain removes its items without individual writes."""
+    return token_expired_error("a domain was retired and its resources were removed")
 
 
-def token_expired(cause: str) -> ServiceError:
+def token_expired_error(cause: str) -> ServiceError:
     """Returns the error that tells a client to restart its watch, because of `cause`."""
-    message = f"{cause}; start again without a resume_token"
+    message = f"{cause}; restart the watch without a resume_token"
     return ServiceError(grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED", message)
 
 
 class ResumeTokens:
-    """Resume tokens of one watch. A token is an offset in the log, bound to the log (by its nonce) and to the query."""
+    """Encodes and decodes a watch's resume tokens: log offsets bound to the log's nonce and the query."""
 
     def __init__(
         self,
@@ -225,12 +232,12 @@ class ResumeTokens:
         self._lanes = lanes
 
     def at(self, offset: int | None = None) -> str:
-        """Returns a token for a commit, or the log's end, but before all events that are not in effect yet."""
-        settled = settled_offset(self._state, self._lanes)
-        return self.of(settled if offset is None else min(settled, offset))
+        """Returns a token for `offset` (default: the end of the log), capped at the first event not yet applied."""
+        applied_offset = fully_applied_offset(self._state, self._lanes)
+        return self.of(applied_offset if offset is None else min(applied_offset, offset))
 
     def of(self, offset: int) -> str:
-        """Returns a token for a commit. The caller must know that everything before it was shown."""
+        """Returns a token for exactly `offset`. All earlier changes must already have been sent."""
         return encode_token(self._query, offset)
 
     def offset_of(self, token: str) -> int:
@@ -239,28 +246,28 @@ class ResumeTokens:
 
 
 def resume_position(token: str, query: str, kind: type[T], known: Container[T] | None = None) -> T:
-    """Returns the position in a resume token.
+    """Decodes the position in a resume token. Raises `InvalidWrite` or `ServiceError`.
 
-    `query` is the digest of the watch. `known` holds the positions that can be resumed from; None: any. Raises
-    `InvalidWrite` or `ServiceError`.
+    `query` is the watch's query digest. `known`, if given, contains the positions from which the watch can resume.
     """
     token_query, position = decode_token(token, "resume_token", kind)
     if token_query != query or (known is not None and position not in known):
-        raise token_expired(
-            "resume_token is too old, or belongs to another log or process or to a watch with other fields"
+        raise token_expired_error(
+            "resume_token is too old or belongs to a different event log, process or query"
         )
     return position
 
 
-def settled_offset(state: FederationState, lanes: Collection[Lane] = tuple(Lane)) -> int:
-    """Returns the offset before which everything in these lanes is in effect. Ignores quarantined streams, and those
-    of retired domains.
+def fully_applied_offset(state: FederationState, lanes: Collection[Lane] = tuple(Lane)) -> int:
+    """Returns the offset before which all events in `lanes` have been applied.
+
+    Quarantined streams and the streams of retired domains are ignored.
     """
-    settled = state.next_offset
+    offset = state.next_offset
     for stream, stream_state in state.streams.items():
         is_awaited = stream_state.waiting and not stream_state.quarantine_reason
         if is_awaited and stream.lane in lanes and stream.domain not in state.authority.retired:
-            first = stream_state.index.offset_of(stream_state.applied + 1)
-            if first is not None and first < settled:
-                settled = first
-    return settled
+            first_pending = stream_state.index.offset_of(stream_state.applied + 1)
+            if first_pending is not None and first_pending < offset:
+                offset = first_pending
+    return offset

@@ -1,4 +1,4 @@
-"""Makes the writes of all services: one path from a checked request to its response."""
+"""The write path shared by all services, from a validated request to its response."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from controller.replica.writes import (
 )
 from controller.rpc.request_fields import check_enums
 from controller.rpc.rules.severity_checks import ReviewNeeded
-from controller.rpc.rules.table import RuleCheck
+from controller.rpc.rules.table import AdmissionChecker
 from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import AuthorityError, WrongState
@@ -39,17 +39,27 @@ async def write(
     *,
     needs_authority: bool = True,
 ) -> Any:
-    """Makes a write, here or at the master-of-record of `domain`, and returns the response to the request.
+    """Commits a write locally or forwards it to the master-of-record, and returns the response.
 
-    `decide` drafts the events, and raises a core error to refuse the write. Then they must pass the rules of
-    their kinds (`facts/rules.py`).
+    If the request sets `validate_only`, nothing is committed. The response then shows the would-be result, and its
+    receipt lists only the conflicts that the write would close.
 
-    `show` fills the response from the facts
-    after the write. With `validate_only`, nothing is written: `show` gets the facts as they would be, and the response
-    has no receipt, except to name conflicts that the write would close. Without `needs_authority`, the write is made
-    here, whoever is the master-of-record. `resource` is named in the audit log.
+    Args:
+        replica: The replica that received the request.
+        request: The API request.
+        caller: The authenticated caller.
+        domain: The domain whose master-of-record decides the write.
+        resource: The resource name for the audit log.
+        decide: Drafts the events, or raises a `FederationError` to reject the write. The events must then pass the
+            admission rules in `rules/table.py`.
+        show: Populates the response from the state after the write.
+        needs_authority: If False, the write is committed locally, regardless of the master-of-record.
 
-    Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
+    Raises:
+        FederationError: If the write is rejected.
+        JournalError: If this replica is not the leader, is overloaded, or cannot determine the outcome.
+        ServiceError: If the write cannot be checked or forwarded.
+        ForwardedStatus: If the master-of-record returned an error.
     """
     check_enums(request)
     await check_templates(request)
@@ -59,11 +69,11 @@ async def write(
     def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
         context = context._replace(is_bound=is_autonomy_restricted(replica))
-        check_rules = RuleCheck(replica, caller, request, context.proposal, reviews)
+        check_rules = AdmissionChecker(replica, caller, request, context.proposal, reviews)
         decide(context._replace(check_rules=check_rules))
         check_rules(context)
         if request.validate_only:
-            reply.Clear()  # The journal may decide again.
+            reply.Clear()  # The journal may rerun the decision.
             show(context.proposal, reply)
             previewed = True
 
@@ -94,20 +104,20 @@ async def write(
 
 def _add_receipts(reply: Any, receipt: WriteReceipt, *, is_preview: bool) -> None:
     """Copies a receipt into a reply, or into each item of a batch. An item lists only the conflicts that it closes."""
-    closed = list(receipt.closed_conflicts)
+    closed_conflicts = list(receipt.closed_conflicts)
     receipt.ClearField("closed_conflicts")
-    for written in getattr(reply, "results", (reply,)):
+    for result in getattr(reply, "results", (reply,)):
         if not is_preview:
-            written.receipt.CopyFrom(receipt)
-        for conflict in closed:
-            if written is reply or conflict.resource == written.name:
-                written.receipt.closed_conflicts.append(conflict)
+            result.receipt.CopyFrom(receipt)
+        for conflict in closed_conflicts:
+            if result is reply or conflict.resource == result.name:
+                result.receipt.closed_conflicts.append(conflict)
 
 
 async def _execute(
     replica: Replica, reviews: dict[ReviewedRelease, str], call: WriteCall
 ) -> LocalWriteResult | ForwardedWriteResult:
-    """Makes a write. Each repetition has reviewed at least one more of the releases that the request names."""
+    """Executes a write, retrying after each required release review. Every retry adds at least one review."""
     while True:
         try:
             return await replica.writer.execute(call)
@@ -126,29 +136,30 @@ async def write_as_parent(
     decide: Callable[[WriteContext], None],
     show: Callable[[Facts, Any], None] = lambda facts, reply: None,
 ) -> Any:
-    """Makes a write that only the master-of-record of `parent` may make, such as one that revokes a controller.
+    """Performs a write that is reserved for the master-of-record of `parent`, such as revoking a controller.
 
-    Like `write`, but an autonomous controller never takes its place: two must not decide differently about one domain.
+    Unlike `write`, this never falls back to autonomy, because two controllers must not make conflicting decisions about
+    the same domain.
     """
 
-    def decide_as_master(context: WriteContext) -> None:
+    def decide_with_authority(context: WriteContext) -> None:
         if context.unconfirmed:
-            master = replica.state.authority.records[parent].master_of_record
+            master_of_record = replica.state.authority.records[parent].master_of_record
             raise AuthorityError(
-                f"only the master-of-record of {parent} ({master}) may do this, and it cannot be reached now; retry "
-                f"when the link is up, or transfer {parent} first",
+                f"this operation requires the master-of-record of {parent} ({master_of_record}), which is "
+                f"unreachable; retry when the link is up, or first transfer authority over {parent}",
                 domain=parent,
-                master_of_record=master,
+                master_of_record=master_of_record,
             )
         decide(context)
 
-    return await write(replica, request, caller, parent, resource, decide_as_master, show)
+    return await write(replica, request, caller, parent, resource, decide_with_authority, show)
 
 
-def generated_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
-    """Returns an id of `digits` hex digits: derived from the `request_id`, or random without one.
+def generate_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
+    """Returns an ID of `digits` hex digits, derived from `request_id` if it is set and random otherwise.
 
-    `more` distinguishes several ids of one request.
+    `more` distinguishes multiple IDs for the same request.
     """
     if not request_id:
         return secrets.token_hex(digits // 2)
@@ -156,11 +167,12 @@ def generated_id(caller: Caller, request_id: str, digits: int, *more: object) ->
     return hashlib.sha256(preimage.encode()).hexdigest()[:digits]
 
 
-def parent_of(state: FederationState, domain: str) -> str:
-    """Returns the parent of a domain. Raises `WrongState` for the root."""
+def require_parent(state: FederationState, domain: str) -> str:
+    """Returns a domain's parent. Raises `WrongState` for the root domain or an unknown domain."""
     record = state.authority.records.get(domain)
     if record is None or not record.parent:
         raise WrongState(
-            f"no domain above {domain} is known here; ask the controller of the root", domain=domain
+            f"domain {domain} has no parent known to this controller; send the request to the root controller",
+            domain=domain,
         )
     return record.parent

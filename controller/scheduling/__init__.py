@@ -1,1 +1,1 @@
-"""Scheduling of work: deadline queues, token buckets, and limits on the use of the event loop."""
+"""Scheduling primitives: work queues, deadline queues, token buckets, clocks and event loop throttling."""

@@ -8,18 +8,18 @@ from typing import Generic, TypeVar
 
 K = TypeVar("K")
 
-#: Outdated entries are removed in bulk, once they exceed the valid ones by this many. A key can be rescheduled or
-#: dropped much more often than it comes due, which may be in a year.
+#: The heap is compacted when stale entries outnumber live entries by this much. Waiting for them to come due is not
+#: enough, because a key may be rescheduled often and have a deadline a year away.
 MAX_STALE_ENTRIES = 1024
 
 
 class DeadlineQueue(Generic[K]):
-    """Holds at most one deadline for each key. Deadlines are numbers, in a unit that the caller chooses."""
+    """A priority queue with at most one deadline per key. The caller chooses the time unit."""
 
     def __init__(self) -> None:
         self._deadlines: dict[K, float] = {}
-        #: A heap. An entry is outdated if `_deadlines` does not have the same deadline for its key.
-        #: Entries are numbered, so that keys with the same deadline are not compared: their types may differ.
+        #: A min-heap with lazy deletion: an entry is stale if its deadline differs from `_deadlines`. The sequence
+        #: number breaks ties, because keys may not be comparable.
         self._heap: list[tuple[float, int, K]] = []
         self._numbers = itertools.count()
 
@@ -28,11 +28,11 @@ class DeadlineQueue(Generic[K]):
 
     @property
     def heap_size(self) -> int:
-        """Number of entries held, outdated ones included."""
+        """The number of heap entries, including stale entries."""
         return len(self._heap)
 
     def put(self, key: K, deadline: float) -> None:
-        """Sets the deadline of a key, in place of any earlier one."""
+        """Sets a key's deadline, replacing any previous deadline."""
         self._deadlines[key] = deadline
         heapq.heappush(self._heap, (deadline, next(self._numbers), key))
         self._compact()

@@ -1,4 +1,4 @@
-"""Wakes many tasks at the same moment, so that their writes share a commit (decision 112)."""
+"""Wakes tasks in batches, so that their writes share one commit and its cost."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from controller.scheduling.token_bucket import TokenBucket
 
 
 class Pacer:
-    """Collects work into batches, and starts one batch every `interval_s` in the long run.
+    """Groups work into batches and releases one batch per `interval_s` on average.
 
-    After a quiet time, `burst` batches start without delay. So does a batch that has `batch_size` items: the pacer adds
-    delay, but never limits the throughput.
+    After an idle period, up to `burst` batches are released without delay. A batch with `batch_size` items is also
+    released immediately, so the pacer adds latency but never limits throughput.
     """
 
     def __init__(self, interval_s: float, burst: int, batch_size: int) -> None:
@@ -21,11 +21,11 @@ class Pacer:
         self._batch_size = batch_size
         self._waiting: list[asyncio.Event] = []
         self._timer: asyncio.Handle | None = None
-        #: When the timer fires. uvloop's handle does not tell if it is due at once.
+        #: When the timer fires. Tracked separately because uvloop's handle for an immediate callback has no due time.
         self._due_s = 0.0
 
     def add(self, wake: asyncio.Event, max_delay_s: float = math.inf) -> None:
-        """Adds one item to the next batch. Sets `wake` when this starts, at the latest after `max_delay_s`."""
+        """Adds an item to the next batch. `wake` is set when the batch is released, within `max_delay_s`."""
         self._waiting.append(wake)
         is_full = len(self._waiting) >= self._batch_size
         delay_s = 0.0 if is_full else min(max_delay_s, self._batches.wait_s(time.monotonic()))

@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
 
-#: Items per iteration of the event loop. At 2 ms each, the cost of verifying a certificate chain, they take 0.13 s.
+#: Items per event loop iteration. At 2 ms per item, the cost of verifying a certificate chain, a slice takes 0.13 s.
 SLICE_SIZE = 64
 
 

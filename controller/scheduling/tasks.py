@@ -10,27 +10,27 @@ from typing import Any, BinaryIO, Literal, NoReturn
 
 from souverix.tasks import coroutine_name
 
-#: Seconds before a task is cancelled again. A cancellation can be lost if what the task waits for completes at the same
-#: moment (`asyncio.wait_for` before Python 3.12), so one `cancel()` is not enough.
+#: Interval at which cancellation is repeated. A cancellation can be lost if the awaited operation completes at the same
+#: moment (`asyncio.wait_for` before Python 3.12).
 CANCEL_AGAIN_S = 0.2
 
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
-    """Cancels tasks and waits until all have ended. Ignores what they raise."""
-    left = {task for task in tasks if not task.done()}
-    while left:
-        for task in left:
+    """Cancels tasks and waits for all of them to finish, ignoring their exceptions."""
+    pending = {task for task in tasks if not task.done()}
+    while pending:
+        for task in pending:
             task.cancel()
-        _, left = await asyncio.wait(left, timeout=CANCEL_AGAIN_S)
+        _, pending = await asyncio.wait(pending, timeout=CANCEL_AGAIN_S)
     for task in tasks:
-        # This also takes a cancellation out of its task. Its traceback would keep all that the task held, such as a
-        # call of gRPC with its socket, until the garbage collector runs.
+        # This also detaches the `CancelledError` from the task. Its traceback would otherwise keep the task's locals,
+        # such as a gRPC call and its socket, alive until the next garbage collection.
         with contextlib.suppress(asyncio.CancelledError):
             task.exception()
 
 
 async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """Waits for short work that must not be interrupted, even if the caller is cancelled. Raises its errors."""
+    """Runs a short coroutine to completion, even if the caller is cancelled, and propagates its exception."""
     task = asyncio.create_task(work)
     while not task.done():
         with contextlib.suppress(asyncio.CancelledError):
@@ -39,22 +39,22 @@ async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
 
 
 async def run_until_failure(*loops: Coroutine[Any, Any, None]) -> NoReturn:
-    """Runs coroutines that must never end. When one does, stops the others and raises its error, or `RuntimeError`.
+    """Runs coroutines that should never exit. If one exits, cancels the rest and raises its error or `RuntimeError`.
 
-    Unlike `asyncio.TaskGroup`, this does not wrap the error, and it repeats a cancellation that was lost.
+    Unlike `asyncio.TaskGroup`, this does not wrap the error, and it repeats lost cancellations.
     """
     tasks = [asyncio.create_task(loop, name=coroutine_name(loop)) for loop in loops]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        ended = next(task for task in tasks if task.done())
-        if (error := failure_of(ended)) is not None:
+        finished_task = next(task for task in tasks if task.done())
+        if (error := get_task_error(finished_task)) is not None:
             raise error
-        raise RuntimeError(f"{ended.get_name()} exited unexpectedly")
+        raise RuntimeError(f"{finished_task.get_name()} exited unexpectedly")
     finally:
         await run_uninterrupted(cancel_and_wait(*tasks))
 
 
-def failure_of(task: asyncio.Task[Any]) -> BaseException | None:
+def get_task_error(task: asyncio.Task[Any]) -> BaseException | None:
     """Returns the error of a finished task, or None if the task returned or was cancelled on purpose.
 
     A task also ends as cancelled if something that it awaits is cancelled, such as a call on a closed gRPC channel.

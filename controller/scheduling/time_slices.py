@@ -1,8 +1,8 @@
-"""Limits how much of the event loop background work takes.
+"""Limits the share of event loop time that background work may use.
 
-While the loop is busy with calls and commits, background work slows down, so that callers do not wait for it. Two signs
-show that the loop is busy: the CPU time of its thread, and the number of calls that arrive during a pause. The second
-one shows a client that sends one small call after the other.
+Background work slows down while the loop is busy with RPCs and commits, so that it does not delay callers. Load is
+measured during pauses, as the thread's CPU time and the RPC arrival rate. The rate detects a client that sends many
+cheap requests in sequence.
 """
 
 from __future__ import annotations
@@ -10,46 +10,45 @@ from __future__ import annotations
 import asyncio
 import time
 
-#: Share of the time for background work while the loop is not busy.
-SHARE = 0.2
+#: Fraction of time available to background work while the loop is not busy.
+IDLE_SHARE = 0.2
 
-#: The same while the loop is busy: enough for about three hundred nodes a second.
+#: Fraction of time available while the loop is busy. Enough for about 300 nodes per second.
 BUSY_SHARE = 0.03
 
-#: Longest pause after a slice, in seconds. A slice that waited two seconds for a disk would otherwise stop its work for
-#: a minute.
-LONGEST_REST_S = 5.0
+#: Maximum pause after a slice. Without it, a slice that blocked on disk for two seconds would cause a one-minute pause.
+MAX_PAUSE_S = 5.0
 
-#: The loop is busy if its thread used more than this share of the time. Above it, new calls begin to wait.
+#: CPU utilisation above which the loop is considered busy, because new RPCs start to queue.
 BUSY_LOAD = 0.6
 
-#: Above this many calls a second, a client is always waiting for an answer, although each call takes little CPU time.
+#: RPC rate above which the loop is considered busy, because a client is then always waiting even if CPU usage is low.
 BUSY_CALLS_PER_S = 20.0
 
 
-class Calls:
-    """Counts the calls to this process. All event loops of the process share it."""
+class RpcCounter:
+    """Counts the RPCs that this process receives, across all of its event loops."""
 
     def __init__(self) -> None:
         self.count = 0
 
 
 #: Incremented by the gRPC servers.
-CALLS = Calls()
+RPC_COUNTER = RpcCounter()
 
 
 class TimeSlices:
     """Paces one kind of background work."""
 
-    def __init__(self, calls: Calls = CALLS) -> None:
+    def __init__(self, calls: RpcCounter = RPC_COUNTER) -> None:
         self._calls = calls
-        self._share = SHARE
+        self._share = IDLE_SHARE
 
     async def rest(self, spent_s: float) -> None:
-        """Pauses after a slice of work that took `spent_s`, so that the work keeps to its share of the time."""
-        began_s, began_cpu_s, began_calls = time.monotonic(), time.thread_time(), self._calls.count
-        await asyncio.sleep(min(spent_s * (1 / self._share - 1), LONGEST_REST_S))
-        passed_s, cpu_s = time.monotonic() - began_s, time.thread_time() - began_cpu_s
-        new_calls = self._calls.count - began_calls
-        busy = cpu_s > BUSY_LOAD * passed_s or new_calls > BUSY_CALLS_PER_S * passed_s
-        self._share = BUSY_SHARE if busy else SHARE
+        """Pauses after a slice that took `spent_s`, long enough to keep the work within its share of time."""
+        start_s, start_cpu_s, start_calls = time.monotonic(), time.thread_time(), self._calls.count
+        await asyncio.sleep(min(spent_s * (1 / self._share - 1), MAX_PAUSE_S))
+        elapsed_s, cpu_s = time.monotonic() - start_s, time.thread_time() - start_cpu_s
+        new_calls = self._calls.count - start_calls
+        is_busy = cpu_s > BUSY_LOAD * elapsed_s or new_calls > BUSY_CALLS_PER_S * elapsed_s
+        self._share = BUSY_SHARE if is_busy else IDLE_SHARE

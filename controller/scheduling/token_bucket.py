@@ -1,4 +1,4 @@
-"""A token bucket, which limits how often something happens. The time is passed in as an argument."""
+"""A token bucket rate limiter. The caller supplies the current time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class TokenBucket:
         self._filled_s = now_s
 
     def take(self, now_s: float) -> bool:
-        """Takes a token. Returns False if there is none."""
+        """Consumes a token. Returns False if none is available."""
         self._fill(now_s)
         if self._tokens < 1:
             return False
@@ -28,7 +28,7 @@ class TokenBucket:
         return max(0.0, (1 - self._tokens) / self._per_s)
 
     def is_full(self, now_s: float) -> bool:
-        """Returns whether the bucket is full: it can then be dropped and created again without effect."""
+        """Returns whether the bucket is full, in which case it can be discarded and recreated without any effect."""
         self._fill(now_s)
         return self._tokens >= self._burst
 

@@ -1,1 +1,1 @@
-"""Metrics, spans and logs of a controller. They never influence what the controller does."""
+"""Controller metrics, traces and logs. Telemetry never affects the controller's behaviour."""

@@ -1,4 +1,4 @@
-"""Records a span and a duration for each call, in the caller's trace."""
+"""Records a duration metric for every RPC, and a span in the caller's trace."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from souverix.telemetry.port import NO_SPAN, Telemetry
 
 
 class CallTelemetry:
-    """Records the calls of one server."""
+    """Instruments the RPCs of one server."""
 
     def __init__(self, telemetry: Telemetry) -> None:
         self._telemetry = telemetry
         self._duration = telemetry.instrument(catalogue.RPC_DURATION)
-        self._refusals = telemetry.instrument(catalogue.RPC_REFUSALS)
+        self._refusals = telemetry.instrument(catalogue.RPC_REJECTIONS)
 
     def refused(self, reason: str) -> None:
-        """Counts a refused call. There are only some dozens of reasons."""
+        """Counts a rejected RPC. There are only a few dozen reasons, so cardinality is low."""
         self._refusals(1, reason)
 
     def recorded(
         self, method: str, call: Callable[..., Any], *, spanned: bool = True
     ) -> Callable[..., Any]:
-        """Wraps a handler so that its calls are recorded. `spanned` is False for streams, which can last for days.
+        """Wraps a handler to record its RPCs. Pass `spanned=False` for streams that can last for days.
 
-        Without telemetry the handler stays unwrapped, which saves time on every call.
+        If telemetry is disabled, the handler is returned unchanged to avoid any overhead.
         """
         if not self._telemetry.is_on:
             return call
@@ -42,21 +42,21 @@ class CallTelemetry:
                 span = self._telemetry.span(
                     name, kind="SERVER", parent=parent, attributes=attributes
                 )
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             with span:
                 try:
                     return await call(request, context)
                 finally:
-                    code = _code_of(context)
+                    code = _status_code_name(context)
                     span.set("rpc.response.status_code", code)
                     if code != "OK":
                         span.failed(code)
-                    self._duration(time.monotonic() - began_s, system, name, code)
+                    self._duration(time.monotonic() - start_s, system, name, code)
 
         return handler
 
 
-def _code_of(context: Any) -> str:
+def _status_code_name(context: Any) -> str:
     if context.cancelled():
         return "CANCELLED"
     code = context.code()

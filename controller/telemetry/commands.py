@@ -1,6 +1,6 @@
-"""Spans of a command after its call: sent to a node, answered by the node, and final outcome at the issuing controller.
+"""Trace spans for command delivery: the send, the node's result, and the final outcome at the issuing controller.
 
-All belong to the trace that is named in the command's event.
+All spans belong to the trace recorded in the command's event.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import Attributes, Kind, Telemetry
 
-_FINISHED = {int(state): state.name for state in TERMINAL_STATES}
+_TERMINAL_STATE_NAMES = {int(state): state.name for state in TERMINAL_STATES}
 
 
 class CommandTraces:
@@ -32,25 +32,27 @@ class CommandTraces:
         return self._record("command.send", "PRODUCER", target, traceparent, detail)
 
     def answered(self, target: DeliveryTarget, result: nodelink_pb2.CommandResult) -> None:
-        """Records a node's answer."""
-        detail = {"souverix.delivery.state": _FINISHED.get(result.state, str(result.state))}
+        """Records the result returned by a node."""
+        detail = {
+            "souverix.delivery.state": _TERMINAL_STATE_NAMES.get(result.state, str(result.state))
+        }
         self._record("command.answer", "CONSUMER", target, result.traceparent, detail)
 
     def note(self, applied: Applied) -> None:
-        """Records the outcomes, found in a commit, of commands that this controller issued."""
-        # A command names all its nodes, so it is read once for the commit.
-        traceparent_of = cache(self._own_traceparent)
+        """Records a commit's final delivery states for commands that this controller issued."""
+        # A command lists all its nodes and can be large, so decode it only once per commit.
+        get_traceparent = cache(self._own_traceparent)
         for key in applied.of(DELIVERY):
             _, command_id, node = key.subject.split("/", 2)
-            traceparent = traceparent_of(key.domain, command_id)
+            traceparent = get_traceparent(key.domain, command_id)
             delivery = key.read(self._state) if traceparent else None
-            if delivery is not None and delivery.state in _FINISHED:
+            if delivery is not None and delivery.state in _TERMINAL_STATE_NAMES:
                 target = DeliveryTarget(key.domain, command_id, node)
-                detail = {"souverix.delivery.state": _FINISHED[delivery.state]}
+                detail = {"souverix.delivery.state": _TERMINAL_STATE_NAMES[delivery.state]}
                 self._record("command.outcome", "INTERNAL", target, traceparent, detail)
 
     def _own_traceparent(self, domain: str, command_id: str) -> str:
-        """Returns the trace context of a command that this controller issued; empty for any other."""
+        """Returns a command's trace context, or "" unless this controller issued the command."""
         command = COMMAND.read(self._state, domain, command_subject(command_id))
         if command is None or command.issuing_controller != self._controller:
             return ""
@@ -59,7 +61,7 @@ class CommandTraces:
     def _record(
         self, name: str, kind: Kind, target: DeliveryTarget, traceparent: str, detail: Attributes
     ) -> str:
-        """Records a step of a command in its trace, if it has one. Returns the trace context for the next step."""
+        """Records a span in the command's trace, if there is one, and returns the context for the next span."""
         parent = parse(traceparent)
         if not parent:
             return ""

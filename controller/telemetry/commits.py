@@ -10,7 +10,7 @@ from itertools import islice
 from controller.telemetry import catalogue
 from souverix.telemetry.port import NO_SPAN, Telemetry
 
-#: Most requests of one commit whose traces the span links to. A commit can be shared by a thousand requests.
+#: Maximum number of request traces that a commit span links to. A commit can contain a thousand requests.
 MAX_LINKS = 32
 
 
@@ -26,13 +26,16 @@ class CommitTelemetry:
     def append(
         self, requests: int, size_bytes: int, traces: Iterable[str]
     ) -> AbstractContextManager[object]:
-        """Returns the context manager of an append. `traces` are those of its requests, read if telemetry is on."""
+        """Returns a context manager that measures a log append.
+
+        `traces` yields the requests' trace contexts, and is consumed only if telemetry is enabled.
+        """
         return self._record(requests, size_bytes, traces) if self._telemetry.is_on else NO_SPAN
 
     @contextmanager
     def _record(self, requests: int, size_bytes: int, traces: Iterable[str]) -> Iterator[None]:
-        """Records one span for the append: in the trace of the first request that has one, with links to the others."""
-        began_s = time.monotonic()
+        """Records the append as a span in the first traced request's trace, with links to the other requests."""
+        start_s = time.monotonic()
         links = list(islice(filter(None, traces), MAX_LINKS + 1))
         attributes = {"souverix.commit.requests": requests, "souverix.commit.size": size_bytes}
         span = (
@@ -44,6 +47,6 @@ class CommitTelemetry:
         )
         with span:
             yield
-        self._duration(time.monotonic() - began_s)
+        self._duration(time.monotonic() - start_s)
         self._size(size_bytes)
         self._requests(requests)

@@ -6,7 +6,7 @@ from controller.config.sections import ConfigError, ControllerConfig
 from souverix.telemetry.port import Telemetry, TelemetryUnavailable
 from souverix.telemetry.started import start
 
-#: Service name in traces and metrics, unless another one is configured.
+#: The default service name in traces and metrics.
 SERVICE_NAME = "souverix-controller"
 
 

@@ -1,9 +1,9 @@
-"""Sets the garbage collector's thresholds. Nothing else in the process may set them.
+"""Tunes the garbage collector's thresholds. No other module may set them.
 
-The event loop stands still during a collection: half a millisecond for each thousand objects. Events and twins are
-tuples and bytes without cycles, so there is little to find. In normal service, collections are frequent and small, so
-that no caller waits long. While events arrive by the thousand, this would take a sixth of the time, because each
-collection visits objects that are about to be dropped anyway. Collections are then rarer, and take some milliseconds.
+A collection blocks the event loop for about 0.5 ms per thousand objects, and finds little garbage because events and
+twins have no reference cycles. Normally, collections are kept small and frequent to minimise latency. During bulk
+ingestion, that would waste a sixth of the CPU time on short-lived objects, so collections become less frequent and take
+a few milliseconds each.
 """
 
 from __future__ import annotations
@@ -13,25 +13,24 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-#: Arguments of `gc.set_threshold`: allocations before a collection of the youngest generation, then collections before
-#: one of the next older generation. A full collection takes seconds, so it is put off for hours. With the interpreter's
-#: default (700, 10, 10), a fifth of the time of batch writes went into collections that found nothing. The objects of
-#: streams take three times as long as others: two hundred take a third of a millisecond.
-IN_SERVICE = (200, 1, 100_000)
+#: Arguments for `gc.set_threshold` during normal operation. A full collection takes seconds, so it is deferred for
+#: hours. With Python's default of (700, 10, 10), batch writes spend a fifth of their time in collections that free
+#: nothing. Stream objects are three times slower to scan than others, at about 0.3 ms for 200.
+NORMAL_THRESHOLDS = (200, 1, 100_000)
 
-#: The same while events arrive by the thousand.
-IN_BULK = (10_000, 1, 100_000)
+#: Thresholds during bulk ingestion.
+BULK_THRESHOLDS = (10_000, 1, 100_000)
 
-#: A commit of at least this size, in bytes, holds many events.
+#: A commit of at least this size switches to the bulk thresholds.
 BULK_COMMIT_BYTES = 64 * 1024
 
-#: After such a commit, the next one is expected within this many seconds.
-BULK_LASTS_S = 1.0
+#: How long the bulk thresholds stay in effect after a large commit.
+BULK_DURATION_S = 1.0
 
 
 @contextmanager
-def loading() -> Iterator[None]:
-    """Pauses collections while modules are loaded. What exists then is never visited again: it stays until the end."""
+def freeze_after_imports() -> Iterator[None]:
+    """Disables collection during the block, then exempts all existing objects from it. Use this around imports."""
     gc.disable()
     try:
         yield
@@ -40,9 +39,9 @@ def loading() -> Iterator[None]:
         gc.enable()
 
 
-def begin() -> None:
-    """Sets the thresholds at the start of the process."""
-    gc.set_threshold(*IN_SERVICE)
+def set_normal_thresholds() -> None:
+    """Sets the normal thresholds. Call this at process startup."""
+    gc.set_threshold(*NORMAL_THRESHOLDS)
 
 
 class GcTuner:
@@ -53,20 +52,20 @@ class GcTuner:
         self._end: asyncio.TimerHandle | None = None
 
     def committed(self, size_bytes: int) -> None:
-        """Notes the size of a commit, in bytes."""
+        """Switches to the bulk thresholds temporarily if the commit is large."""
         if size_bytes < BULK_COMMIT_BYTES:
             return
         if self._end is None:
             self._saved_thresholds = gc.get_threshold()
-            gc.set_threshold(*IN_BULK)
+            gc.set_threshold(*BULK_THRESHOLDS)
         else:
             self._end.cancel()
-        self._end = asyncio.get_running_loop().call_later(BULK_LASTS_S, self._restore_thresholds)
+        self._end = asyncio.get_running_loop().call_later(BULK_DURATION_S, self._restore_thresholds)
 
     def _restore_thresholds(self) -> None:
         self._end = None
         gc.set_threshold(*self._saved_thresholds)
 
 
-#: One instance for the process, like the thresholds: several replicas can run in one process, one after the other.
+#: A singleton, because the thresholds are process-wide and a process can run several replicas in succession.
 GC_TUNER = GcTuner()

@@ -9,17 +9,17 @@ from datetime import UTC, datetime
 
 from souverix.telemetry.context import log_fields
 
-_STANDARD = frozenset(logging.LogRecord("", 0, "", 0, "", (), None).__dict__) | {
+_STANDARD_FIELDS = frozenset(logging.LogRecord("", 0, "", 0, "", (), None).__dict__) | {
     "message",
     "taskName",
 }
 
 
 class JsonFormatter(logging.Formatter):
-    """One line for each record: time, level, logger, message, the current span, and the fields passed as `extra`."""
+    """Formats records as JSON with the time, level, logger, message, current span and `extra` fields."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Returns the line."""
+        """Returns the record as a single line of JSON."""
         created = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         line: dict[str, object] = {
             "time": created.replace("+00:00", "Z"),
@@ -28,27 +28,27 @@ class JsonFormatter(logging.Formatter):
             "message": record.getMessage(),
             **log_fields(),
         }
-        line |= {k: v for k, v in record.__dict__.items() if k not in _STANDARD}
+        line |= {k: v for k, v in record.__dict__.items() if k not in _STANDARD_FIELDS}
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)
 
 
-#: The logger of gRPC's server, and the exception it logs if a call no longer accepts data.
+#: The gRPC server's logger, and the exception that it logs when writing to a finished RPC.
 _GRPC_SERVER = "grpc._cython.cygrpc"
-_CALL_IS_OVER = "ExecuteBatchError"
+_RPC_FINISHED_ERROR = "ExecuteBatchError"
 
 
-def is_fault(record: logging.LogRecord) -> bool:
-    """Returns False for errors of gRPC's server that only say that the client ended the call earlier."""
-    raised = record.exc_info[0] if record.exc_info else None
-    return raised is None or raised.__name__ != _CALL_IS_OVER
+def should_log(record: logging.LogRecord) -> bool:
+    """Filters out gRPC server errors that only mean that the client ended the RPC early."""
+    exception_type = record.exc_info[0] if record.exc_info else None
+    return exception_type is None or exception_type.__name__ != _RPC_FINISHED_ERROR
 
 
 def set_up(level: str) -> None:
     """Sends all logging to standard error as JSON lines."""
-    logging.getLogger(_GRPC_SERVER).addFilter(is_fault)
-    # It logs the URL of each request, which may contain a secret.
+    logging.getLogger(_GRPC_SERVER).addFilter(should_log)
+    # httpx logs every request URL, which may contain a secret.
     logging.getLogger("httpx").setLevel(logging.WARNING)
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter())

@@ -1,4 +1,4 @@
-"""Spans of sync sessions: one for each phase, and one for each received batch of events."""
+"""Trace spans for sync sessions: one per phase, and one per received event batch."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from federation.sync.session import Session
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import NO_SPAN, Span, Telemetry
 
-#: Most spans for batches in one second of a session. A catch-up brings hundreds of batches.
+#: Per-session rate limit for batch spans. A catch-up can deliver hundreds of batches.
 MAX_INGEST_SPANS_PER_S = 10
 
 
 class SessionTrace:
-    """The trace of one session. Each phase is a span; the spans of batches are below the session's first span."""
+    """The trace of one sync session. Later phase spans and batch spans are children of the first phase's span."""
 
     def __init__(self, telemetry: Telemetry) -> None:
         self._telemetry = telemetry
@@ -29,7 +29,7 @@ class SessionTrace:
         )
 
     def note(self, session: Session) -> None:
-        """Starts a new span if the session has entered another phase."""
+        """Starts a new span if the session's phase has changed."""
         if session.phase is self._phase:
             return
         self.end()
@@ -43,12 +43,12 @@ class SessionTrace:
             self._root_context = self._root_context or self._span.context
 
     def end(self) -> None:
-        """Ends the trace. Called however the session ended."""
+        """Ends the current span. Must be called when the session ends for any reason."""
         self._span.end()
         self._span, self._phase = NO_SPAN, Phase.CLOSED
 
     def ingest(self, runs: Sequence[event_pb2.Run], size_bytes: int) -> Span:
-        """Returns the span for the time in which a received batch becomes durable here."""
+        """Returns a span that covers committing a received batch to the local log."""
         if not self._root_context or not self._ingest_spans.take(time.monotonic()):
             return NO_SPAN
         attributes = {"souverix.sync.runs": len(runs), "souverix.sync.size": size_bytes}

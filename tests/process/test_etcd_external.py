@@ -24,7 +24,7 @@ from controller.eventlog.etcd.connection import Metadata
 from controller.eventlog.etcd.errors import OutcomeUnknown
 from controller.eventlog.etcd.lease import Lease
 from controller.eventlog.port import CommitAt
-from controller.scheduling.tasks import failure_of
+from controller.scheduling.tasks import get_task_error
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
 from tests.etcd_process import EtcdProcess
@@ -154,7 +154,7 @@ async def test_replacing_a_channel_does_not_cancel_the_caller_of_a_slow_call(
 
         await asyncio.wait([defragmenting])
         etcd.resume()
-        assert isinstance(failure_of(defragmenting), OutcomeUnknown)
+        assert isinstance(get_task_error(defragmenting), OutcomeUnknown)
 
 
 async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> None:

@@ -183,7 +183,7 @@ def test_metrics_reach_the_receiver(told: Told) -> None:
         catalogue.VULNERABILITIES.name,
         catalogue.VULNERABILITY_UNKNOWN_NODES.name,
         catalogue.RECEIVER_DELAY.name,
-        catalogue.RPC_REFUSALS.name,
+        catalogue.RPC_REJECTIONS.name,
         catalogue.SYNC_NEXT.name,
         catalogue.RECONCILE_ERRORS.name,
     }

@@ -15,7 +15,7 @@ from controller.features.access.link_check import check_link
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.replica import Replica
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import utc_now
 from federation.errors import InvalidField
 from souverix.trust.principals import SIGNS, is_member
@@ -53,7 +53,7 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
         return not request.member or request.member in resource.spec.members
 
 
-class AccessChecks(Part):
+class AccessChecks(ServicePart):
     """Tells callers who they are, and what they may do."""
 
     def __init__(self, replica: Replica) -> None:

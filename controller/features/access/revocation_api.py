@@ -26,7 +26,7 @@ from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.scopes import Scope
+from controller.rpc.scopes import DomainScope
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField
 from federation.events.aspects import REVOCATION
@@ -112,7 +112,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             revocation.expired = entry.expire_ms <= wall_clock_ms()
         return revocation
 
-    def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
+    def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
         """Returns the names of all revocations in the scope. Raises `InvalidWrite` for an invalid principal."""
         if request.principal:
             identity_subject(request.principal)

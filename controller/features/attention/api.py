@@ -37,13 +37,13 @@ from controller.rpc.paging import (
     query_digest,
 )
 from controller.rpc.past import parse_as_of_time_ms
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.watching import (
     BOOKMARK_INTERVAL_S,
     MAX_WATCH_AGE_S,
-    Step,
-    reply_of,
+    WatchEvent,
     resume_position,
+    to_watch_response,
 )
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -53,10 +53,10 @@ from souverix.v1 import attention_pb2
 #: Shortest interval between two updates for one watcher, in seconds. People do not read a screen faster.
 UPDATE_INTERVAL_S = 0.25
 
-ItemStep = Step[attention_pb2.AttentionItem]
+ItemStep = WatchEvent[attention_pb2.AttentionItem]
 
 
-class AttentionService(Part):
+class AttentionService(ServicePart):
     """The service of one replica."""
 
     def __init__(self, replica: Replica, feed: AttentionFeed) -> None:
@@ -107,7 +107,7 @@ class AttentionService(Part):
     ) -> AsyncIterator[attention_pb2.WatchAttentionItemsResponse]:
         """Streams the current items, then changes."""
         async for step in ItemWatch(self._replica, self._feed, request, self._boot).steps():
-            yield reply_of(step, attention_pb2.WatchAttentionItemsResponse)
+            yield to_watch_response(step, attention_pb2.WatchAttentionItemsResponse)
 
     async def mark_attention_item(
         self, request: attention_pb2.MarkAttentionItemRequest, caller: Caller
@@ -225,14 +225,14 @@ class ItemWatch:
         if since >= 0:
             for id_, domain in queue.ended_after(since).items():
                 if self._filter.covers(domain):
-                    yield Step(token, item_name(id_))
+                    yield WatchEvent(token, item_name(id_))
             if nodes is not None:  # Other nodes may match now, and no revision says so.
                 known = filter(self._filter.may_hold, queue.items())
                 since, self._sent_revisions = -1, {item.id: (-1, 0) for item in known}
         for step in self._changes(token, nodes, since):
             yield step
         token = self._token(revision)
-        yield Step(token)
+        yield WatchEvent(token)
         now = asyncio.get_running_loop().time
         end, bookmark = now() + MAX_WATCH_AGE_S, now() + BOOKMARK_INTERVAL_S
         while now() < end:
@@ -244,9 +244,9 @@ class ItemWatch:
             token = self._token(revision)
             if now() >= bookmark:
                 bookmark = now() + BOOKMARK_INTERVAL_S
-                yield Step(token)
+                yield WatchEvent(token)
             await asyncio.sleep(UPDATE_INTERVAL_S)
-        yield Step(token)
+        yield WatchEvent(token)
 
     def _changes(self, token: str, nodes: set[str] | None, since: int = -1) -> Iterator[ItemStep]:
         """Yields items that are no longer shown, then those that changed after a revision, highest score first."""
@@ -257,7 +257,7 @@ class ItemWatch:
             {e.item.id: (revision_of(e.item.id), e.matching) for e in selected},
         )
         for id_ in sorted(before.keys() - self._sent_revisions.keys()):
-            yield Step(token, item_name(id_))
+            yield WatchEvent(token, item_name(id_))
         changed = [
             each
             for each in selected
@@ -265,7 +265,7 @@ class ItemWatch:
             and before.get(each.item.id) != self._sent_revisions[each.item.id]
         ]
         for message in self._reader.messages(changed):
-            yield Step(token, message.name, message)
+            yield WatchEvent(token, message.name, message)
 
     def _token(self, revision: int) -> str:
         return encode_token(self._query, revision)

@@ -23,7 +23,7 @@ from controller.fleet.facts import (
 from controller.fleet.facts import state_of as committed
 from controller.fleet.twin.freshness import Freshness
 from controller.replica.replica import Replica
-from controller.rpc.scopes import Scope
+from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import select_nodes
 from federation.errors import InvalidField
 from federation.events.aspects import ATTENTION_MARK
@@ -53,7 +53,7 @@ class ItemFilter:
 
     def __init__(self, replica: Replica, request: Any) -> None:
         self._replica, self._request = replica, request
-        self._scope = Scope(replica, request)
+        self._scope = DomainScope(replica, request)
         self.domains, self.covers = self._scope.domains, self._scope.holds
         for name, valid_values in (("kinds", KINDS), ("states", MarkState)):
             if not set(getattr(request, name)) <= {int(each) for each in valid_values}:

@@ -19,12 +19,12 @@ from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import domain_filter
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.watching import (
     BOOKMARK_INTERVAL_S,
     MAX_WATCH_AGE_S,
     ResumeTokens,
-    settled_offset,
+    fully_applied_offset,
 )
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -56,7 +56,7 @@ SLICE_S = 0.005
 MAX_VERIFICATIONS = 2
 
 
-class AuditService(Part):
+class AuditService(ServicePart):
     """The service of one replica."""
 
     def __init__(self, replica: Replica) -> None:
@@ -115,7 +115,7 @@ class AuditService(Part):
         with replica.changes.subscribe() as subscription:
             token = tokens.at()
             if request.resume_token:
-                settled = settled_offset(replica.state, (Lane.AUDIT,))
+                settled = fully_applied_offset(replica.state, (Lane.AUDIT,))
                 reading = AuditReading(replica, covers)
                 since = tokens.offset_of(request.resume_token)
                 async with aclosing(reading.since(since)) as entries:

@@ -16,7 +16,7 @@ from controller.features.peers.bundles import X25519_BYTES
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.restricted_data import check_reader
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from federation.state.data_policy import BLOBS, PAYLOADS
 from souverix.formats.backup.keys import is_recipient
@@ -27,7 +27,7 @@ from souverix.v1 import backup_pb2
 DATA_BYTES = 1024 * 1024
 
 
-class BackupMethods(Part):
+class BackupMethods(ServicePart):
     """The backups of one replica. `new_backup` takes the recipient's public key, and whether payloads are included."""
 
     def __init__(self, replica: Replica, new_backup: Callable[..., BackupMaker]) -> None:

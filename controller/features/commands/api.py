@@ -38,9 +38,9 @@ from controller.replica.writes import WriteContext, audit_override, require_same
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.paging import paginate
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
-from controller.rpc.scopes import Scope, domain_filter
-from controller.rpc.services import Part
-from controller.rpc.watching import Watch, reply_of
+from controller.rpc.scopes import DomainScope, domain_filter
+from controller.rpc.services import ServicePart
+from controller.rpc.watching import Watch, to_watch_response
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
@@ -63,7 +63,7 @@ _RANKS = {
 }
 
 
-class CommandService(Part):
+class CommandService(ServicePart):
     """The service of one replica."""
 
     def __init__(self, replica: Replica) -> None:
@@ -162,7 +162,7 @@ class CommandService(Part):
             if targets.nodes:
                 raise InvalidField("targets.filter", "cannot be given with nodes")
             scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
-            domains = Scope(self._replica, targets if targets.domain else scope).domains()
+            domains = DomainScope(self._replica, targets if targets.domain else scope).domains()
             node_ids = matching_nodes(await self._snapshot(domains), domains, targets.filter)
             if not node_ids:
                 raise NotFound("no node matches the filter; see `ListNodes` with the same filter")
@@ -273,7 +273,7 @@ class CommandService(Part):
         has_sent_initial = False
         async with aclosing(watch.steps(request.resume_token)) as steps:
             async for step in steps:
-                reply = reply_of(step, command_pb2.WatchDeliveriesResponse)
+                reply = to_watch_response(step, command_pb2.WatchDeliveriesResponse)
                 if has_logs:
                     await self._audit_logs(caller, request, [reply.changed])
                 reply.awaits_late_results = (

@@ -21,11 +21,11 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import paginate
 from controller.rpc.past import conflicts_at, parse_as_of_time_ms
-from controller.rpc.rules.table import RULES, ruled_aspects
+from controller.rpc.rules.table import RULES, aspects_to_check
 from controller.rpc.scopes import domain_filter, retired_since
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.template_checks import check_templates
-from controller.rpc.watching import Watch, reply_of
+from controller.rpc.watching import Watch, to_watch_response
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, NODE_SPEC, PLACEMENT
@@ -51,7 +51,7 @@ from souverix.v1 import conflict_pb2
 END_OF_TIME = 1 << 64
 
 
-class ConflictService(Part):
+class ConflictService(ServicePart):
     """The service of one replica."""
 
     async def list_conflicts(
@@ -93,7 +93,7 @@ class ConflictService(Part):
         view = _View(replica.state, covers, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         async for step in watch.steps(request.resume_token):
-            yield reply_of(step, conflict_pb2.WatchConflictsResponse)
+            yield to_watch_response(step, conflict_pb2.WatchConflictsResponse)
 
     async def restore_conflict_value(
         self, request: conflict_pb2.RestoreConflictValueRequest, caller: Caller
@@ -112,7 +112,7 @@ class ConflictService(Part):
                 "conflict",
                 domain=key.domain,
             )
-        if not ruled_aspects(key):
+        if not aspects_to_check(key):
             raise WrongState(
                 f"the {key.aspect} of {key.subject} cannot be restored; write it anew instead",
                 domain=key.domain,
@@ -180,7 +180,7 @@ class ConflictService(Part):
         home = home_of(facts, key.subject, lived_in=key.domain)
         if home is None or home.domain == key.domain or key.aspect == PLACEMENT:
             return
-        role = RULES[ruled_aspects(key)[0]].role
+        role = RULES[aspects_to_check(key)[0]].role
         if not (
             is_known_domain(facts, home.domain)
             and self._replica.authorizer.allows(role, caller, home.domain)

@@ -59,9 +59,9 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import paginate
 from controller.rpc.past import domains_at, freshness_at, parse_as_of_time_ms
-from controller.rpc.scopes import asks_for_past, retired_since
-from controller.rpc.services import Part
-from controller.rpc.watching import Watch, reply_of
+from controller.rpc.scopes import is_historical_request, retired_since
+from controller.rpc.services import ServicePart
+from controller.rpc.watching import Watch, to_watch_response
 from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
@@ -191,7 +191,7 @@ def is_in_scope(state: FederationState, request: Any, domain: str) -> bool:
     return root == domain or (record is not None and record.parent == root)
 
 
-class DomainMethods(Part):
+class DomainMethods(ServicePart):
     """The service of one replica. `peers` returns the links to other controllers."""
 
     def __init__(
@@ -276,7 +276,7 @@ class DomainMethods(Part):
         await view.refresh()
         watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.refresh)
         async for step in watch.steps(request.resume_token):
-            reply = reply_of(step, domain_pb2.WatchDomainsResponse)
+            reply = to_watch_response(step, domain_pb2.WatchDomainsResponse)
             if reply.deleted:
                 reply.deleted = f"domains/{step.item}"
             yield reply
@@ -404,7 +404,7 @@ class DomainMethods(Part):
         is_basic = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
         if is_basic and getattr(request, "node_filter", ""):
             raise InvalidField("node_filter", "needs the view SUMMARY")
-        if asks_for_past(request):
+        if is_historical_request(request):
             time_ms = parse_as_of_time_ms(request)
             facts = await domains_at(replica, domains, time_ms)
             freshness = freshness_at(replica, facts, time_ms)

@@ -14,7 +14,7 @@ from controller.fleet.facts import effective_ms, timestamp
 from controller.readmodel.lineage import head_refs
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoryReader, ReadLimitExceeded
-from controller.rpc.walk import Walk
+from controller.rpc.walk import HistoryWalk
 from controller.sync.peer_view import PeerView
 from federation.events.codec import Term, stream_from_message
 from federation.sync.phases import Phase
@@ -87,7 +87,7 @@ def _claim(
 async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
     """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
     key = authority_key(domain)
-    walk = Walk(
+    walk = HistoryWalk(
         HistoryReader(replica), head_refs(key, replica.state.siblings(key)), is_always_visible
     )
     masters: list[str] = []

@@ -31,9 +31,9 @@ from controller.readmodel.lineage import EventRef, causal_predecessors
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoryReader
-from controller.rpc.scopes import Scope
-from controller.rpc.selection import Selection, select_nodes
-from controller.rpc.services import Part
+from controller.rpc.scopes import DomainScope
+from controller.rpc.selection import NodeSelection, select_nodes
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.events.aspects import EXISTENCE, LINK_STATE
@@ -50,7 +50,7 @@ SLICE_SIZE = 64
 PROGRESS_S = 1.0
 
 
-class AvailabilityReports(Part):
+class AvailabilityReports(ServicePart):
     """The reports of one replica, one at a time: each takes all the CPU time that calls leave."""
 
     def __init__(self, replica: Replica) -> None:
@@ -64,7 +64,7 @@ class AvailabilityReports(Part):
 
         Raises `InvalidField` if the period is invalid, and `ServiceError` while another report is running.
         """
-        domains = Scope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request).domains()
         now_ms = wall_clock_ms()
         start_ms = optional_ms(request, "start_time")
         end_ms = min(now_ms, optional_ms(request, "end_time") or now_ms)
@@ -96,7 +96,7 @@ class _Report:
         self,
         replica: Replica,
         domains: Sequence[str],
-        nodes: Selection | None,
+        nodes: NodeSelection | None,
         start_ms: int,
         end_ms: int,
     ) -> None:

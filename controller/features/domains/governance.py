@@ -21,7 +21,7 @@ from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.writes import write, write_as_parent
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.writes.domains import retire_domain
@@ -35,7 +35,7 @@ MIN_FREQUENCY_S = 0.1
 MAX_DOMAINS_NAMED = 5
 
 
-class Governance(Part):
+class Governance(ServicePart):
     """The calls of one replica."""
 
     async def change_authority(

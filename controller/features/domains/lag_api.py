@@ -11,7 +11,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.state.state import FederationState
@@ -30,7 +30,7 @@ ALWAYS_USUAL_S = 60
 ALWAYS_USUAL_EVENTS = 100
 
 
-class DomainLags(Part):
+class DomainLags(ServicePart):
     """The measurements of one replica."""
 
     def __init__(self, replica: Replica, lags: LagRecorder) -> None:

@@ -22,7 +22,7 @@ from controller.pki.signing import check_public_key
 from controller.replica.children import DOMAIN_KINDS, build_child_declaration, id_conflict_reason
 from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import AlreadyExists, InvalidField, WrongState
 from federation.events.chain import compute_key_id
 from federation.writes.domains import DomainDeclaration, declare_child
@@ -34,7 +34,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import domain_pb2
 
 
-class ChildRegistration(Part):
+class ChildRegistration(ServicePart):
     """Serves RegisterChild on one replica."""
 
     async def register_child(

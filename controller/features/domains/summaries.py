@@ -21,7 +21,7 @@ from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import conflicts_at
 from controller.rpc.scopes import retired_since
-from controller.rpc.selection import Selection, select_nodes
+from controller.rpc.selection import NodeSelection, select_nodes
 
 
 class Summaries:
@@ -89,7 +89,7 @@ def _within(domains: Sequence[str], tree: DomainTree, clusters: dict[str, Member
 
 
 async def _counted(
-    summaries: DomainSummaries, request: Any, selection: Selection, clusters: dict[str, Members]
+    summaries: DomainSummaries, request: Any, selection: NodeSelection, clusters: dict[str, Members]
 ) -> DomainSummaries:
     """Adds what the totals of whole domains do not tell."""
     columns, mask, by_cluster = selection.columns, selection.mask, {}

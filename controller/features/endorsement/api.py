@@ -21,7 +21,7 @@ from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.scopes import Scope
+from controller.rpc.scopes import DomainScope
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
@@ -99,7 +99,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             await self._complete_index()
         return await self.list(request, caller)
 
-    def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
+    def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
         """Returns the names of the entries that a list may show, in order."""
         if not request.node:
             return super().candidates(request, scope)

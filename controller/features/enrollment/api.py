@@ -39,7 +39,7 @@ from controller.replica.node_rules import (
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.writes import generated_id
+from controller.rpc.writes import generate_id
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.pending_grants import PendingGrants, admit_command, lost_children
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
@@ -148,7 +148,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         )
         is_reachable = bool(addresses.controllers and addresses.enrollment)
         secret = os.urandom(tokens.SECRET_BYTES)
-        token_id = generated_id(caller, request.request_id, 2 * tokens.ID_BYTES)
+        token_id = generate_id(caller, request.request_id, 2 * tokens.ID_BYTES)
         subject = self.kind.subject(token_id)
         is_decided_here = False
 

@@ -49,7 +49,7 @@ from controller.pki.issuing import Issuer
 from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, TPM_BINDING
@@ -73,7 +73,7 @@ FAILURES_PER_S = 0.2
 PENDING_RETRY_S = 5
 
 
-class JoinService(Part):
+class JoinService(ServicePart):
     """The service of one replica."""
 
     def __init__(

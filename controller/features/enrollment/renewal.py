@@ -25,7 +25,7 @@ from controller.fleet.enrollment.errors import CertificateRequestRejected, Enrol
 from controller.fleet.facts import Facts
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from souverix.agent.v1 import join_pb2, renewal_pb2
 from souverix.trust.authority import RENEWABLE_AT, renewal_time, requested_key
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
@@ -149,7 +149,7 @@ class Renewals:
             )
 
 
-class RenewalService(Part):
+class RenewalService(ServicePart):
     """The service of one replica. Without an issuer it renews nothing."""
 
     def __init__(

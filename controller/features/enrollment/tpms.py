@@ -45,7 +45,7 @@ from controller.pki.issuing import Issuer
 from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, LINK_STATE, TPM_BINDING
 from federation.writes.proposal import Proposal
@@ -68,7 +68,7 @@ FIRST_RETRY_S, LAST_RETRY_S = 2, 60
 CHANGES_BURST = 10
 
 
-class TpmEnrollments(Part):
+class TpmEnrollments(ServicePart):
     """The enrollments by TPM of one replica."""
 
     def __init__(

@@ -11,14 +11,14 @@ from controller.auth.client_identity import CertificateAuthenticator, current_cl
 from controller.features.enrollment.renewal import Renewals, no_authority
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.replica.replica import Replica
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from souverix.trust.authority import LEAF_LIFETIMES, issue_time
 from souverix.trust.certificates import parse_pem
 from souverix.trust.identity import Kind
 from souverix.v1 import enrollment_pb2
 
 
-class UserRenewal(Part):
+class UserRenewal(ServicePart):
     """The method of one replica. Without `renewals`, it renews nothing."""
 
     def __init__(

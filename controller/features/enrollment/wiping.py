@@ -21,7 +21,7 @@ from controller.fleet.lifecycle.transitions import TransitionRequest, apply_tran
 from controller.fleet.revocation.nodes import certificate_owner
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -43,7 +43,7 @@ class _DepartingNode(NamedTuple):
     client: ClientIdentity
 
 
-class Wipes(Part):
+class Wipes(ServicePart):
     """The wipes of one replica."""
 
     def __init__(self, replica: Replica, authenticator: CertificateAuthenticator) -> None:

@@ -30,9 +30,9 @@ from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import all_records_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.rules.checks import homes_of_ends
-from controller.rpc.scopes import Scope
-from controller.rpc.selection import Selection, select_nodes
+from controller.rpc.rules.checks import endpoint_domains
+from controller.rpc.scopes import DomainScope
+from controller.rpc.selection import NodeSelection, select_nodes
 from controller.sync.peer_view import PeerView
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import RELATIONSHIP
@@ -95,7 +95,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             and (not request.vertex or request.vertex in ends_of(spec))
         )
 
-    def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
+    def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
         """Returns the names of the edges in the scope, or of those at the requested vertex. Raises `InvalidWrite`."""
         for field in ("types", "tags"):
             if len(getattr(request, field)) > MAX_FILTER_VALUES:
@@ -136,7 +136,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns the graph of a subtree with its nodes in groups, now or as it was known at a past time."""
         replica, sees = self._replica, self._replica.authorizer.sees(caller)
         request.domain = request.domain or replica.config.controller.domain
-        domains = Scope(replica, request).domains()
+        domains = DomainScope(replica, request).domains()
         if request.HasField("as_of_time"):
             facts = await all_records_at(replica, domains, parse_as_of_time_ms(request))
             nodes = await select_nodes(replica, request, domains)
@@ -174,7 +174,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
 
     async def _selection(
         self, request: Any, domains: Iterable[str], sees: DomainVisibility
-    ) -> Selection | None:
+    ) -> NodeSelection | None:
         if not request.node_filter:
             return None
         return await select_nodes(self._replica, request, [*filter(sees, domains)])
@@ -183,7 +183,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         nodes = await self._selection(request, self._state.authority.records, sees)
         return self._reads(sees, nodes)
 
-    def _reads(self, sees: DomainVisibility, nodes: Selection | None = None) -> GraphReads:
+    def _reads(self, sees: DomainVisibility, nodes: NodeSelection | None = None) -> GraphReads:
         freshness = current_freshness(self._replica)
         return GraphReads(
             self._state, self._index.edges(), freshness, sees, self._catching_up(), nodes
@@ -227,7 +227,7 @@ def generated_id(spec: graph_pb2.RelationshipSpec) -> str:
 def _owning_domain(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the domain that stores an edge. Raises `NotFound` with advice if an end is not known here."""
     try:
-        one, other = homes_of_ends(facts, spec)
+        one, other = endpoint_domains(facts, spec)
     except NotFound as error:
         raise NotFound(
             f"{error}; name the domain that holds both ends, or ask the controller of one above them",

@@ -17,7 +17,7 @@ from controller.fleet.facts import set_time
 from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, Edge, EdgeType, id_of, named
 from controller.readmodel.grouping import Grouping
 from controller.rpc.paging import PageBudget
-from controller.rpc.selection import Selection
+from controller.rpc.selection import NodeSelection
 from souverix.formatting import joint_health
 from souverix.v1 import graph_pb2, node_pb2
 
@@ -47,7 +47,7 @@ _GROUPINGS = [Grouping(column) for column in Group._fields]
 class GroupedGraph:
     """Composes `reply` for some domains, parents first, and their selected nodes."""
 
-    def __init__(self, reads: GraphReads, nodes: Selection, domains: Sequence[str]) -> None:
+    def __init__(self, reads: GraphReads, nodes: NodeSelection, domains: Sequence[str]) -> None:
         self.surroundings = reads.surroundings
         self._reads, self._nodes = reads, nodes
         self._budget = PageBudget()

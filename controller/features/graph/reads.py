@@ -36,7 +36,7 @@ from controller.fleet.vertices import (
     named,
 )
 from controller.rpc.paging import Page, PageBudget, invalid_token_error, parse_page
-from controller.rpc.selection import Selection
+from controller.rpc.selection import NodeSelection
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC
 from federation.events.identifiers import is_valid_id
@@ -75,7 +75,7 @@ class GraphReads:
         freshness: Freshness,
         sees: DomainVisibility,
         catching_up: frozenset[str] = frozenset(),
-        nodes: Selection | None = None,
+        nodes: NodeSelection | None = None,
     ) -> None:
         self._nodes = nodes
         self._facts = facts

@@ -27,7 +27,7 @@ from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.children import successor_id_conflict_reason
 from controller.replica.node_rules import NEW_ID_HINT, current_freshness
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.writes import write, write_as_parent
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
@@ -45,7 +45,7 @@ from souverix.v1 import authority_pb2, move_pb2
 _VISITING = (authority_pb2.SYNC_MODE_PERIODIC, authority_pb2.SYNC_MODE_MANUAL)
 
 
-class MoveMethods(Part):
+class MoveMethods(ServicePart):
     """The methods of one replica."""
 
     async def start_move(

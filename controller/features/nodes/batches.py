@@ -33,7 +33,7 @@ from controller.replica.writes import (
 )
 from controller.rpc.host import Host
 from controller.rpc.request_fields import check_enums
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from federation.errors import FederationError, InvalidField, InvalidWrite
 from federation.state.requests import request_digest
@@ -57,7 +57,7 @@ class _Item(NamedTuple):
     result: node_pb2.NodeWriteResult
 
 
-class NodeBatches(Part):
+class NodeBatches(ServicePart):
     """The batch writes of one replica."""
 
     def __init__(self, host: Host) -> None:

@@ -8,7 +8,7 @@ from controller.readmodel.grouping import GroupCounts, Grouping
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
 from controller.rpc.past import columns_at, freshness_at, parse_as_of_time_ms
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from souverix.v1 import node_pb2
 
@@ -16,7 +16,7 @@ from souverix.v1 import node_pb2
 DEFAULT_GROUPS, MAX_GROUPS = 20, 1000
 
 
-class NodeCounting(Part):
+class NodeCounting(ServicePart):
     """The sums of one replica."""
 
     async def count_nodes(

@@ -32,7 +32,7 @@ from controller.rpc.past import (
     history_unavailable_error,
     query_too_large_error,
 )
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
@@ -84,7 +84,7 @@ class _Cursor(NamedTuple):
         return cursor
 
 
-class FleetEvents(Part):
+class FleetEvents(ServicePart):
     """The timelines of one replica."""
 
     def __init__(self, replica: Replica) -> None:

@@ -38,7 +38,7 @@ from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt
 from controller.readmodel.fields import BY_NAME
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import InvalidField, InvalidWrite
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -120,7 +120,7 @@ _DECIDES, _INPUT = history_pb2.EXPLANATION_ROLE_DECIDES, history_pb2.EXPLANATION
 _Chain = Iterator[history_pb2.Explanation]
 
 
-class NodeExplanations(Part):
+class NodeExplanations(ServicePart):
     """The explanations of one replica."""
 
     async def explain_node(

@@ -17,8 +17,8 @@ from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
 from controller.rpc.past import HistoryReader, ReadLimitExceeded
-from controller.rpc.services import Part
-from controller.rpc.walk import Walk
+from controller.rpc.services import ServicePart
+from controller.rpc.walk import HistoryWalk
 from federation.errors import InvalidField
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.codec import UNKNOWN_ASPECTS, Write
@@ -32,7 +32,7 @@ from souverix.v1 import history_pb2, node_pb2, observation_pb2
 LISTED_ASPECTS = (*NODE_ASPECTS, *HISTORY_ASPECTS, *UNKNOWN_ASPECTS.values())
 
 
-class NodeHistory(Part):
+class NodeHistory(ServicePart):
     """The events of one replica."""
 
     async def list_node_events(
@@ -61,7 +61,7 @@ class NodeHistory(Part):
             if page.after
             else _newest(self._state, subject, frozenset(request.aspects or LISTED_ASPECTS))
         )
-        walk, budget, has_more = Walk(reader, starts, sees), PageBudget(), False
+        walk, budget, has_more = HistoryWalk(reader, starts, sees), PageBudget(), False
         reply = node_pb2.ListNodeEventsResponse(
             as_of_time=current_freshness(self._replica).as_of(home.domain)
         )

@@ -18,7 +18,7 @@ from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import NodeAt
 from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -30,7 +30,7 @@ from federation.events.aspects import (
 from souverix.v1 import lifecycle_pb2, node_pb2
 
 
-class NodeLifecycle(Part):
+class NodeLifecycle(ServicePart):
     """The lifecycle transitions of one replica."""
 
     async def transition_node(

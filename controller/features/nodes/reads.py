@@ -70,9 +70,9 @@ from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.past import columns_at, freshness_at, nodes_at, parse_as_of_time_ms
-from controller.rpc.scopes import Scope
-from controller.rpc.services import Part
-from controller.rpc.watching import Watch, reply_of
+from controller.rpc.scopes import DomainScope
+from controller.rpc.services import ServicePart
+from controller.rpc.watching import Watch, to_watch_response
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT
 from federation.events.identifiers import Key
 from federation.state.state import Applied
@@ -82,7 +82,7 @@ from souverix.v1 import drift_pb2, node_pb2, reads_pb2
 Fill = Callable[[node_pb2.Node, Any, NodeAt, Freshness], None]
 
 
-class NodeReads(Part):
+class NodeReads(ServicePart):
     """The reads of one replica."""
 
     def __init__(self, replica: Replica) -> None:
@@ -184,7 +184,7 @@ class NodeReads(Part):
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         sent_digests: dict[str, int] = {}
         async for step in watch.steps(request.resume_token):
-            reply = reply_of(step, node_pb2.WatchNodesResponse)
+            reply = to_watch_response(step, node_pb2.WatchNodesResponse)
             if reply.deleted:
                 sent_digests.pop(step.item, None)
                 view.explain_removal(reply, replica.authorizer.sees(caller))
@@ -256,7 +256,7 @@ class NodeSelection:
     """Selects nodes by domain and filter. Raises `InvalidWrite` or `NotFound` for an invalid request."""
 
     def __init__(self, replica: Replica, request: Any) -> None:
-        self._scope = Scope(replica, request)
+        self._scope = DomainScope(replica, request)
         self.holds = self._scope.holds
         #: Nodes that count although they live in other domains.
         self.members: Members | None = None

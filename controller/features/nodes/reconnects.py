@@ -13,12 +13,12 @@ from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.replays import ReplayStatus
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.v1 import node_pb2, reconnect_pb2
 
 
-class Reconnects(Part):
+class Reconnects(ServicePart):
     """The replays on the links of this replica. Only the elected leader has links."""
 
     def __init__(self, replica: Replica, link_manager: LinkManager) -> None:

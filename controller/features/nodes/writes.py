@@ -34,8 +34,8 @@ from controller.replica.node_rules import (
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.restricted_data import redact_restricted_data
-from controller.rpc.services import Part
-from controller.rpc.writes import generated_id, write
+from controller.rpc.services import ServicePart
+from controller.rpc.writes import generate_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import DRIFT_WAIVER, EXISTENCE, NODE_SPEC
 from federation.writes.placement import common_ancestor
@@ -61,7 +61,7 @@ class NodeWrite(NamedTuple):
     decide: Callable[[WriteContext], None]
 
 
-class NodeWrites(Part):
+class NodeWrites(ServicePart):
     """The writes of one replica."""
 
     async def create_node(
@@ -187,7 +187,7 @@ def creation_of(
 ) -> NodeWrite:
     """Returns the creation of a node; `number` is its place in a batch. Raises `InvalidWrite`."""
     domain = check_id(request.domain or replica.config.controller.domain, "domain")
-    new_id = f"n-{generated_id(caller, request_id, GENERATED_ID_DIGITS, number)}"
+    new_id = f"n-{generate_id(caller, request_id, GENERATED_ID_DIGITS, number)}"
     node_id = check_id(request.node_id or new_id, "node_id")
     check_node_spec(request.spec)
     desired = None

@@ -19,7 +19,7 @@ from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, invalid_token_error, paginate, parse_page
 from controller.rpc.past import ReadLimitExceeded
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import NotFound
 from federation.events.identifiers import Lane, StreamId
 from souverix.v1 import outage_pb2
@@ -33,7 +33,7 @@ MAX_NAMED = 5
 CUT_SHORT = "earlier outages are unknown: their records were removed, or are too many to read"
 
 
-class OutageService(Part):
+class OutageService(ServicePart):
     """The service of one replica."""
 
     def __init__(self, replica: Replica, controllers: Callable[[], ControllerService]) -> None:

@@ -12,7 +12,7 @@ from controller.readmodel.lineage import head_refs
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.past import HistoryReader, ReadLimitExceeded
-from controller.rpc.walk import Walk
+from controller.rpc.walk import HistoryWalk
 from souverix.v1 import outage_pb2
 
 
@@ -80,7 +80,7 @@ class LinkHistory:
         records: list[LinkRecord] = []
         earlier_syncs = 0
         try:
-            async for past in Walk(reader, starts, hop.domain.__eq__).events():
+            async for past in HistoryWalk(reader, starts, hop.domain.__eq__).events():
                 await asyncio.sleep(0)
                 if past.ref.dot.origin.controller != hop.near:
                     continue

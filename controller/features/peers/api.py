@@ -15,7 +15,7 @@ from controller.fleet.facts import optional_timestamp, set_duration, timestamp
 from controller.replica.replica import Replica
 from controller.replica.retention import effective_retention
 from controller.rpc.scopes import domain_filter
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_bundle_peer
@@ -39,7 +39,7 @@ MAX_SYNC_TIMEOUT_S = 3600.0
 _EXCHANGED: Final = {"export_time", "import_time", "imported_counter", "imported_create_time"}
 
 
-class ControllerService(Part):
+class ControllerService(ServicePart):
     """The service of one replica. `connected_nodes` returns the number of connected nodes."""
 
     def __init__(

@@ -21,7 +21,7 @@ from controller.replica.blobs import BlobStore
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait, open_in_thread, run_uninterrupted
 from controller.sync.bundle.exporting import ExportOptions, open_exporter
@@ -74,7 +74,7 @@ PROGRESS_S = 0.25
 X25519_BYTES = 32
 
 
-class BundleMethods(Part):
+class BundleMethods(ServicePart):
     """The methods of one replica. `private` decrypts bundles made for this controller; None if there is no key."""
 
     def __init__(

@@ -18,13 +18,13 @@ from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.links import Links
 from souverix.v1 import controller_pb2
 
 
-class ControllerList(Part):
+class ControllerList(ServicePart):
     """Serves `ListControllers`. `measure_lags` returns the current lags by controller ID."""
 
     def __init__(

@@ -20,7 +20,7 @@ from controller.replica.node_rules import OPERATE, check_autonomy, check_etag
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from controller.sync.links import Links
 from controller.sync.pending_grants import lost_children
@@ -87,7 +87,7 @@ class RecoveryReconciler(Reconciler[str]):
         self._was_recovering = is_recovering
 
 
-class MembershipConfirmation(Part):
+class MembershipConfirmation(ServicePart):
     """Serves ConfirmMembership on one replica."""
 
     def __init__(self, replica: Replica, links: Links) -> None:

@@ -19,8 +19,8 @@ from controller.pki.root_of_trust import succession_key
 from controller.pki.signing import Ed25519Signer, check_public_key
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.services import Part
-from controller.rpc.writes import parent_of, write_as_parent
+from controller.rpc.services import ServicePart
+from controller.rpc.writes import require_parent, write_as_parent
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
@@ -40,7 +40,7 @@ from souverix.trust.errors import TrustError
 from souverix.v1 import signing_key_pb2
 
 
-class SigningKeyService(Part):
+class SigningKeyService(ServicePart):
     """The service of one replica."""
 
     def __init__(self, replica: Replica, rotation: KeyRotation) -> None:
@@ -113,7 +113,7 @@ class SigningKeyService(Part):
             reply.stream_count = sum(last > 0 for last, _ in positions.values())
             reply.voided_event_count = voided
 
-        parent, resource = parent_of(state, domain), f"domains/{domain}/{subject}"
+        parent, resource = require_parent(state, domain), f"domains/{domain}/{subject}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide, show)
 
     async def grant_signing_key(
@@ -131,7 +131,7 @@ class SigningKeyService(Part):
         def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = compute_key_id(request.public_key)
 
-        parent, resource = parent_of(self._state, domain), f"domains/{domain}/{subject}"
+        parent, resource = require_parent(self._state, domain), f"domains/{domain}/{subject}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide, show)
 
     async def get_root_chain(

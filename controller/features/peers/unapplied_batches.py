@@ -11,8 +11,8 @@ from controller.fleet.twin.fields import check_text
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import domain_filter
-from controller.rpc.services import Part
-from controller.rpc.writes import parent_of, write_as_parent
+from controller.rpc.services import ServicePart
+from controller.rpc.writes import require_parent, write_as_parent
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import RUN_DECISION
 from federation.events.codec import stream_to_message
@@ -34,7 +34,7 @@ DECIDED = frozenset({STREAM_SEALED, CHAIN_CONTRADICTED})
 NAME_DIGITS = 16
 
 
-class UnappliedBatchMethods(Part):
+class UnappliedBatchMethods(ServicePart):
     """The methods of one replica."""
 
     async def list_unapplied_batches(
@@ -80,7 +80,7 @@ class UnappliedBatchMethods(Part):
             subject = batch.name.replace("unapplied/", "runs/", 1)
             context.write(domain, subject, RUN_DECISION, decision)
 
-        parent, resource = parent_of(self._state, domain), f"domains/{domain}/{request.name}"
+        parent, resource = require_parent(self._state, domain), f"domains/{domain}/{request.name}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide)
 
 

@@ -10,12 +10,12 @@ from controller.features.replicas.content import ContentMethods
 from controller.fleet.audit.entries import write_audit
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import InvalidField, NotFound, WrongState
 from souverix.v1 import replica_pb2
 
 
-class ReplicaMethods(Part):
+class ReplicaMethods(ServicePart):
     """The methods of one replica."""
 
     def __init__(

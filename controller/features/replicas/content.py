@@ -14,7 +14,7 @@ from controller.replica.additions import PAGE_ITEMS, ContentFeed, Item
 from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.sync.content.kept_payloads import ReplicatedPayloads
 from controller.sync.feeds import FeedExchange
 from federation.errors import InvalidField, NotFound, WrongState
@@ -25,7 +25,7 @@ from souverix.payloads.files import PIECE_BYTES, on_disk
 NOTICE_AFTER_S = 120.0
 
 
-class ContentMethods(Part):
+class ContentMethods(ServicePart):
     """The content of one replica. The methods raise `AccessDenied` for all but its controller."""
 
     def __init__(

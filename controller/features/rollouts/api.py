@@ -20,9 +20,9 @@ from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
-from controller.rpc.scopes import Scope
-from controller.rpc.services import Part
-from controller.rpc.watching import Watch, reply_of
+from controller.rpc.scopes import DomainScope
+from controller.rpc.services import ServicePart
+from controller.rpc.watching import Watch, to_watch_response
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY
@@ -41,7 +41,7 @@ _RANKS: Final = {
 }
 
 
-class RolloutMethods(Part):
+class RolloutMethods(ServicePart):
     """Reads the rollouts that one replica knows."""
 
     async def get_rollout(
@@ -56,7 +56,7 @@ class RolloutMethods(Part):
     ) -> rollout_pb2.ListRolloutsResponse:
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
         state, freshness = self._state, current_freshness(self._replica)
-        runs = _owned_runs(state, Scope(self._replica, request))
+        runs = _owned_runs(state, DomainScope(self._replica, request))
         if request.include_shares:
             runs += (run for run in runs_in(state, request.domain) if not run.is_owner)
         by_key = {}
@@ -77,11 +77,11 @@ class RolloutMethods(Part):
     ) -> AsyncIterator[rollout_pb2.WatchRolloutsResponse]:
         """Yields all rollouts, and then every change."""
         replica = self._replica
-        view = _View(self._state, Scope(replica, request))
+        view = _View(self._state, DomainScope(replica, request))
         async for step in Watch(
             self._state, replica.changes, view, request, replica.log_nonce
         ).steps(request.resume_token):
-            yield reply_of(step, rollout_pb2.WatchRolloutsResponse)
+            yield to_watch_response(step, rollout_pb2.WatchRolloutsResponse)
 
 
 async def required_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
@@ -124,7 +124,7 @@ def _status(state: FederationState, run: Run, freshness: Freshness) -> rollout_p
     return status
 
 
-def _owned_runs(state: FederationState, scope: Scope) -> list[Run]:
+def _owned_runs(state: FederationState, scope: DomainScope) -> list[Run]:
     return [
         Run(domain, domain, subject)
         for domain in scope.domains()
@@ -142,7 +142,7 @@ def _urgency(status: rollout_pb2.Rollout) -> str:
 class _View:
     """The rollouts of a watch, by name. See `controller.rpc.watching.View`."""
 
-    def __init__(self, state: FederationState, scope: Scope) -> None:
+    def __init__(self, state: FederationState, scope: DomainScope) -> None:
         self._state, self._scope = state, scope
 
     def items(self) -> list[str]:

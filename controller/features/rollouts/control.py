@@ -19,7 +19,7 @@ from controller.replica.node_rules import check_autonomy, check_etag
 from controller.replica.writes import WriteContext
 from controller.rpc.rules.autonomy_checks import permissions_to_roll_out, permissions_to_run
 from controller.rpc.rules.freeze_checks import authorize_emergency
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import JOB
@@ -41,7 +41,7 @@ _JOB = ResourceKind(job_pb2.Job, "jobs", JOB)
 _STOPS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT)
 
 
-class RolloutControl(Part):
+class RolloutControl(ServicePart):
     """The ControlRollout method of one replica."""
 
     async def control_rollout(

@@ -34,7 +34,7 @@ from controller.fleet.twin.domain import is_known_domain
 from controller.readmodel.column_types import NEVER
 from controller.replica.node_rules import current_freshness
 from controller.rpc.paging import parse_page
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.state.state import FederationState
 from souverix.formatting import counted
 from souverix.internal.v1.assignment_pb2 import Standing
@@ -43,7 +43,7 @@ from souverix.v1 import rollout_pb2
 _UP_TO_DATE: Final = ("succeeded", "unchanged")
 
 
-class RolloutReports(Part):
+class RolloutReports(ServicePart):
     """Explains the rollouts that one replica knows."""
 
     async def explain_rollout(

@@ -35,8 +35,8 @@ from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import Forwarder, WriteContext
 from controller.rpc.request_fields import check_enums
-from controller.rpc.services import Part
-from controller.rpc.writes import generated_id, write
+from controller.rpc.services import ServicePart
+from controller.rpc.writes import generate_id, write
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.state.retirement import find_retirement
@@ -78,7 +78,7 @@ class CallerLockedOut(WrongState):
     reason = "ROTATION_LOCKS_CALLER_OUT"
 
 
-class RotationService(Part):
+class RotationService(ServicePart):
     """The service of one replica. `authenticator` is None without TLS."""
 
     def __init__(
@@ -100,7 +100,7 @@ class RotationService(Part):
         stolen_ms = optional_ms(request, "compromise_time")
         if stolen_ms is not None and not 0 < stolen_ms <= wall_clock_ms():
             raise InvalidField("compromise_time", "must be in the past, and after 1970")
-        rotation_id = generated_id(caller, request.request_id, ID_DIGITS)
+        rotation_id = generate_id(caller, request.request_id, ID_DIGITS)
 
         def start(_: Facts, trust: DomainTrust, now_ms: int) -> tuple[CertificateAuthority, str]:
             if not request.HasField("new_root"):

@@ -16,14 +16,14 @@ from controller.fleet.twin.fields import check_id
 from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
-from controller.rpc.scopes import Scope
-from controller.rpc.services import Part
+from controller.rpc.scopes import DomainScope
+from controller.rpc.services import ServicePart
 from federation.errors import DomainOutOfScope
 from souverix.trust.secret_values import domain_of
 from souverix.v1 import secret_pb2
 
 
-class SecretService(Part):
+class SecretService(ServicePart):
     """The service of one replica."""
 
     def __init__(self, replica: Replica, reconciler: SecretKeyReconciler) -> None:
@@ -64,7 +64,7 @@ class SecretService(Part):
         """Returns a page of secrets."""
         found = {
             f"{secret.resource} {secret.field} {secret.id}": secret
-            for domain in Scope(self._replica, request).domains()
+            for domain in DomainScope(self._replica, request).domains()
             if self._replica.authorizer.allows(Role.VIEWER, caller, domain)
             for secret in secrets_in_domain(self._state, domain)
         }

@@ -13,9 +13,9 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import WORST_FIRST, InstalledComponent, verify_component
 from controller.readmodel.columns import NodeColumns
 from controller.rpc.paging import parse_page
-from controller.rpc.scopes import Scope
+from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import select_nodes
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from souverix.v1 import artifact_pb2
 from souverix.v1.supply_chain_pb2 import (
     COMPONENT_VERDICT_UNKNOWN,
@@ -25,7 +25,7 @@ from souverix.v1.supply_chain_pb2 import (
 )
 
 
-class SupplyQueries(Part):
+class SupplyQueries(ServicePart):
     """Answers from the admission policies that one replica has."""
 
     async def list_unverified_nodes(
@@ -33,7 +33,7 @@ class SupplyQueries(Part):
     ) -> artifact_pb2.ListUnverifiedNodesResponse:
         """Lists the nodes with a component that is not verified, or not measured."""
         page = parse_page(request)
-        domains = Scope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request).domains()
         facts, freshness, columns, selected = await select_nodes(self._replica, request, domains)
         supply_policy = AdmissionPolicy(facts, freshness.now_ms)
         findings, of_row = _findings(columns, supply_policy, selected)

@@ -38,7 +38,7 @@ from controller.replica.owners import OwnerIndex
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidWrite
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, ARTIFACT_VERDICT, SUPPLY_POLICY
@@ -205,7 +205,7 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
         resource.trust_digest = trust_digest(resource.effective)
 
 
-class DocumentUploads(Part):
+class DocumentUploads(ServicePart):
     """Receives uploads of SBOMs and large envelopes, stores them, and calls `on_change` with their digests."""
 
     def __init__(

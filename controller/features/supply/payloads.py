@@ -24,8 +24,8 @@ from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.blobs import check_digest
 from controller.rpc.restricted_data import check_reader
-from controller.rpc.rules.content_use import use_of_payload
-from controller.rpc.services import Part
+from controller.rpc.rules.content_use import find_payload_use
+from controller.rpc.services import ServicePart
 from controller.scheduling.token_bucket import TokenBucket
 from controller.sync.content.kept_payloads import ReplicatedPayloads
 from controller.sync.content.payload_rights import PayloadAuthorizer
@@ -48,7 +48,7 @@ DELTA_BURST, DELTA_INTERVAL_S = 24, 60.0
 _MACHINES = METHODS[method_for_request(payload_pb2.DownloadPayloadRequest())].machines
 
 
-class PayloadMethods(Part):
+class PayloadMethods(ServicePart):
     """The payloads of one replica. `on_change` is called with the digest of each upload and deletion."""
 
     def __init__(
@@ -246,7 +246,7 @@ class PayloadMethods(Part):
             if not (await self._payloads.stat(request.digest)).stored_bytes:
                 raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
         if not request.force and (
-            use := use_of_payload(self._state, self._own_domain, request.digest)
+            use := find_payload_use(self._state, self._own_domain, request.digest)
         ):
             raise WrongState(
                 f"payload {request.digest} is in use: {use}; delete it with force if you mean it",

@@ -18,7 +18,7 @@ from controller.features.tunnels.auditing import CALLER_LEFT, audited
 from controller.features.tunnels.routes import NextHop, Routes, method_for
 from controller.rpc.host import Host
 from controller.rpc.request_fields import check_times, reject_unknown_fields
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.content.payloads import tls_to_parent
 from controller.sync.driver import SessionDriver
@@ -58,7 +58,7 @@ class _Awaited(NamedTuple):
     stream: asyncio.Future[ServedStream]
 
 
-class Tunnels(Part):
+class Tunnels(ServicePart):
     """Serves `TunnelService`."""
 
     def __init__(self, host: Host) -> None:

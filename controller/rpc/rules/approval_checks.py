@@ -23,14 +23,14 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.node_summary import summarize_node
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, node_pb2
 
 
-def check_node(change: FactChange) -> None:
+def check_node(change: RecordChange) -> None:
     """Rejects a node spec or override that changes the node's software. Raises `WrongState`.
 
     A new node may receive the versions that its policies specify.
@@ -48,7 +48,7 @@ def check_node(change: FactChange) -> None:
         _check_same_software(change, domain, approval_domain)
 
 
-def check_move(change: FactChange[facts_pb2.Placement]) -> None:
+def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     """Rejects a move that changes the node's software.
 
     Raises `AccessDenied` if the node leaves a domain that requires approval and the caller is not its domain-admin.
@@ -68,7 +68,7 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
         _check_same_software(change, target, approval_domain)
 
 
-def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
+def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     """Rejects a command that specifies a version, payload or updater. Raises `WrongState`."""
     if specifies_software(change.written.action) and (
         approval_domain := _approval_domain(change, change.key.domain)
@@ -78,7 +78,7 @@ def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
         )
 
 
-def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
+def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """Rejects an artifact that would give an approved version unapproved content. Raises `WrongState`."""
     new = change.new
     if new is None or (
@@ -101,7 +101,7 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
                 )
 
 
-def _approval_domain(change: FactChange, domain: str) -> str:
+def _approval_domain(change: RecordChange, domain: str) -> str:
     return change.once(("approval", domain), lambda: find_approval_domain(change.after, domain))
 
 
@@ -113,7 +113,7 @@ def _approval_required_error(approval_domain: str, problem: str) -> WrongState:
     )
 
 
-def _check_same_software(change: FactChange, target: str, approval_domain: str) -> None:
+def _check_same_software(change: RecordChange, target: str, approval_domain: str) -> None:
     """Rejects a change that gives a node new software or adds it to an approved job.
 
     `target` is the node's domain after the change.

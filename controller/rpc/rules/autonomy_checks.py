@@ -1,8 +1,8 @@
-"""Which flags of its autonomy a controller that is cut off needs for a change (docs/decisions/0124).
+"""Determines which autonomy flags a disconnected controller needs to make a change.
 
-The option `write` of an aspect names the flags that every change needs. For some aspects, they depend on what changes.
-The flags go by the effect: what can only protect the fleet needs none, and whatever brings a
-node under another version needs the one for versions.
+An aspect's `write` option declares the default flags. For some aspects, the flags depend on the effect of the change,
+so that no indirect write can bypass them. A change that can only protect the fleet, such as a quarantine, needs no
+flag. Any change that gives a node a different software version needs the version flag.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from controller.replica.node_rules import (
     Permissions,
     check_autonomy,
 )
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.checks import differs_except
 from controller.rpc.rules.revision_checks import history_before
 from federation.events import aspects
@@ -43,44 +43,53 @@ from souverix.v1 import (
     policy_pb2,
 )
 
-#: Returns the flags that a change needs.
-Needs = Callable[[FactChange], Permissions]
+#: A function that returns the autonomy flags required for a change.
+FlagResolver = Callable[[RecordChange], Permissions]
 
 
-def check_change(change: FactChange, declared: Permissions) -> None:
-    """Checks a change whose aspect has `declared` these flags. Raises `AuthorityError` and `AutonomyLacking`."""
+def check_change(change: RecordChange, declared: Permissions) -> None:
+    """Checks that the domain's autonomy allows a change. `declared` is the aspect's default set of flags.
+
+    Raises `AuthorityError` or `AutonomyLacking`.
+    """
     context, aspect = change.context, change.key.aspect
     if not (context.unconfirmed or context.is_bound):
         return
-    needs = _NEEDS.get(aspect)
-    check_autonomy(context, needs(change) if needs else declared, change.key.domain)
+    resolve_flags = _FLAG_RESOLVERS.get(aspect)
+    check_autonomy(context, resolve_flags(change) if resolve_flags else declared, change.key.domain)
 
 
 def permissions_to_run(action: command_pb2.Action) -> Permissions:
-    """Returns the flags that a command or job needs. Applying the desired state needs none: it decides nothing."""
+    """Returns the flags that a command or job requires. Reapplying the existing desired state requires none."""
     apply = action.apply_config
-    configures = apply.policy or any(
-        each.HasField("document") for each in apply.components.values()
+    changes_configuration = apply.policy or any(
+        component.HasField("document") for component in apply.components.values()
     )
-    return (POLICIES if configures else ()) + _versions_if(specifies_software(action))
+    return (POLICIES if changes_configuration else ()) + _versions_if(specifies_software(action))
 
 
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:
-    """Returns the flags that are needed to approve, resume, retry or otherwise advance the rollout of a policy."""
-    return POLICIES + _versions_if(any(declared_releases(each.spec) for each in history.revisions))
+    """Returns the flags required to approve, resume, retry or otherwise advance a policy's rollout."""
+    return POLICIES + _versions_if(
+        any(declared_releases(revision.spec) for revision in history.revisions)
+    )
 
 
 def _versions_if(is_changed: bool) -> Permissions:
     return VERSIONS if is_changed else ()
 
 
-def _sets_versions(change: FactChange) -> bool:
-    declared = declared_releases(change.old) if change.old is not None else frozenset()
-    return change.new is not None and declared_releases(change.new) != declared
+def _sets_versions(change: RecordChange) -> bool:
+    old_releases = declared_releases(change.old) if change.old is not None else frozenset()
+    return change.new is not None and declared_releases(change.new) != old_releases
 
 
-def _of_policy(change: FactChange[policy_pb2.PolicySpec]) -> Permissions:
-    """Besides a new version, an edit can uncover another policy's version, or restart a stopped rollout of one."""
+def _flags_for_policy(change: RecordChange[policy_pb2.PolicySpec]) -> Permissions:
+    """Returns the flags for a policy edit.
+
+    The version flag is required if the edit sets a version, unmasks another policy's version, or may restart a stopped
+    version rollout.
+    """
     old, new = (
         written_policies_on_path(facts, change.key.domain)
         for facts in (change.before, change.after)
@@ -93,8 +102,8 @@ def _of_policy(change: FactChange[policy_pb2.PolicySpec]) -> Permissions:
     )
 
 
-def _of_desired_state(change: FactChange[node_pb2.DesiredState]) -> Permissions:
-    """Any field except a component's version needs the flag for policies."""
+def _flags_for_desired_state(change: RecordChange[node_pb2.DesiredState]) -> Permissions:
+    """Returns the flags for a node override. Every field except a component version requires the policy flag."""
     sets_others = change.new is not None and _without_versions(change.old) != _without_versions(
         change.new
     )
@@ -110,13 +119,15 @@ def _without_versions(override: node_pb2.DesiredState | None) -> node_pb2.Desire
     return result
 
 
-def _of_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> Permissions:
-    """Accepting measurements needs the flag for policies; giving up a key does not."""
+def _flags_for_baseline(change: RecordChange[attestation_pb2.AttestationBaseline]) -> Permissions:
+    """Returns the flags for a baseline change. Accepting measurements needs the policy flag; removing a key
+    does not.
+    """
     return POLICIES if change.written.public_key or differs_except("public_key", change) else ()
 
 
-def _of_software(change: FactChange, target: str = "") -> Permissions:
-    """Other tags, another policy or another domain (`target`) can bring a node under another version."""
+def _flags_for_software(change: RecordChange, target: str = "") -> Permissions:
+    """Returns the version flag if new tags, a new policy or a move to `target` changes a node's software version."""
     domain, subject, _ = change.key
     if change.new is None or not exists(change.before, domain, subject):
         return ()
@@ -125,11 +136,11 @@ def _of_software(change: FactChange, target: str = "") -> Permissions:
     )
 
 
-def _of_lifecycle(change: FactChange[lifecycle_pb2.LifecycleState]) -> Permissions:
+def _flags_for_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> Permissions:
     return () if get_lifecycle_stage(change.new) is LifecycleStage.QUARANTINED else OPERATE
 
 
-def _of_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> Permissions:
+def _flags_for_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> Permissions:
     old, new = change.old, change.new
     only_revokes = new is None or (
         old is not None and new.role == old.role and set(new.members) <= set(old.members)
@@ -137,23 +148,25 @@ def _of_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> Permissions:
     return () if only_revokes else POLICIES
 
 
-def _of_join_token(change: FactChange[facts_pb2.JoinTokenRecord]) -> Permissions:
-    """Choosing the attributes of new nodes needs autonomy. Other tokens, and revocations, do not."""
+def _flags_for_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> Permissions:
+    """Returns the flags for a join token. Only creating a token that presets node attributes requires autonomy."""
     return OPERATE if change.old is None and change.written.spec.HasField("node_spec") else ()
 
 
-#: Replaces the declared flags of some aspects.
-_NEEDS: Final[dict[Aspect, Needs]] = {
-    aspects.ATTESTATION_BASELINE: _of_baseline,
-    aspects.POLICY: _of_policy,
-    aspects.DESIRED_STATE: lambda change: _of_desired_state(change) + _of_software(change),
-    aspects.NODE_SPEC: lambda change: OPERATE + _of_software(change),
-    aspects.PLACEMENT: lambda change: OPERATE + _of_software(change, change.written.domain),
-    aspects.LIFECYCLE: _of_lifecycle,
-    aspects.ROLE_BINDING: _of_binding,
+#: The aspects whose required flags are computed from the change instead of being declared.
+_FLAG_RESOLVERS: Final[dict[Aspect, FlagResolver]] = {
+    aspects.ATTESTATION_BASELINE: _flags_for_baseline,
+    aspects.POLICY: _flags_for_policy,
+    aspects.DESIRED_STATE: lambda change: (
+        _flags_for_desired_state(change) + _flags_for_software(change)
+    ),
+    aspects.NODE_SPEC: lambda change: OPERATE + _flags_for_software(change),
+    aspects.PLACEMENT: lambda change: OPERATE + _flags_for_software(change, change.written.domain),
+    aspects.LIFECYCLE: _flags_for_lifecycle,
+    aspects.ROLE_BINDING: _flags_for_binding,
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
     aspects.TPM_MANUFACTURER: lambda change: () if change.new is None else POLICIES,
-    aspects.JOIN_TOKEN: _of_join_token,
+    aspects.JOIN_TOKEN: _flags_for_join_token,
     aspects.COMMAND: lambda change: permissions_to_run(change.written.action),
     aspects.JOB: lambda change: permissions_to_run(change.new.action) if change.new else (),
 }

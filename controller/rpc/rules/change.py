@@ -1,4 +1,4 @@
-"""One change of a fact by a client, as the checks of `rules.py` see it."""
+"""The input to admission checks: one client change to one record."""
 
 from __future__ import annotations
 
@@ -23,79 +23,87 @@ from federation.writes.proposal import Mark, Proposal
 T = TypeVar("T")
 
 
-class FactsAtMark:
-    """The facts of a proposal without what was drafted since a mark (`Facts`)."""
+class ProposalSnapshot:
+    """A `Facts` view of a proposal that excludes the writes drafted after `mark`."""
 
     def __init__(self, proposal: Proposal, mark: Mark) -> None:
         self.state = proposal.state
         self._proposal = proposal
-        #: The keys that were written since, in order, each with its earlier values.
+        #: The keys written after the mark, in order, with their previous values.
         self.replaced = proposal.replaced_since(mark)
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
-        """Returns the concurrent values that a key had."""
+        """Returns a key's concurrent values at the mark."""
         siblings = self.replaced.get(key)
         return siblings if siblings is not None else self._proposal.siblings(key)
 
     def winner(self, key: Key[B]) -> Write[B] | None:
-        """Returns the winning write that a key had, or None."""
+        """Returns a key's winning write at the mark, or None."""
         siblings = self.siblings(key)
         return pick_winner(key, siblings, self.state.rank) if siblings else None
 
 
-class FactChange(NamedTuple, Generic[B]):
-    """A change that is drafted and not committed yet. At least one of `old` and `new` is set."""
+class RecordChange(NamedTuple, Generic[B]):
+    """A drafted change that has not been committed yet. At least one of `old` and `new` is set."""
 
     key: Key[B]
-    #: The value so far. None: there was none, or its resource was deleted.
+    #: The previous value, or None if the resource did not exist.
     old: B | None
-    #: The value from now on. None: its resource is deleted.
+    #: The new value, or None if the resource is being deleted.
     new: B | None
-    #: All facts without the drafts of this request, or of this item of a batch.
+    #: The state before this request or batch item.
     before: Facts
-    #: For checks that draft more. What they draft is not checked.
+    #: Lets a check draft additional writes, which are not checked themselves.
     context: WriteContext
     caller: Caller
-    #: For an item of a batch: the batch.
+    #: The request. For a batch item, this is the whole batch.
     request: Message
     authorizer: Authorizer
-    #: The rows of the committed nodes.
+    #: The node index, which reflects committed changes only.
     nodes: LiveColumns
-    #: What `once` has computed for this request.
+    #: The per-request cache for `memoize`.
     computed: dict[Hashable, Any]
-    #: For the releases that were reviewed for this request: why each is refused. Empty: it is not.
+    #: The rejection reason for each release reviewed during this request, or "" if the release passed.
     reviews: Mapping[ReviewedRelease, str]
 
     @property
     def written(self) -> B:
-        """`new`, for a change that is no deletion. Raises `ValueError` for a deletion."""
+        """The new value. Raises `ValueError` if the change is a deletion."""
         if self.new is None:
-            raise ValueError(f"{self.key.subject} is deleted, and has no {self.key.aspect}")
+            raise ValueError(
+                f"{self.key.subject} is being deleted and has no new {self.key.aspect} value"
+            )
         return self.new
 
     @property
     def after(self) -> Proposal:
-        """All facts with the drafts of this request."""
+        """The state including this request's drafted writes."""
         return self.context.proposal
 
     @property
     def former_home(self) -> Home | None:
-        """Where the node lived before, if it has ever been in the key's domain. Another node may own its id."""
+        """The node's home before the change, or None if it has never been in the key's domain.
+
+        The domain disambiguates between nodes that have the same ID.
+        """
         return home_of(self.before, self.key.subject, lived_in=self.key.domain)
 
     def has_role(self, role: Role, domain: str) -> bool:
-        """Tells whether the caller has a role over a domain. True if roles are not enforced."""
+        """Returns whether the caller has `role` in `domain`. Always True if RBAC is disabled."""
         return self.authorizer.allows(role, self.caller, domain)
 
     def require(self, role: Role, domain: str, action: str) -> None:
-        """Raises `AccessDenied` unless the caller has a role. `action` is a phrase such as "writing a policy"."""
+        """Raises `AccessDenied` unless the caller has `role` in `domain`.
+
+        `action` describes the operation for the error message, for example "writing a policy".
+        """
         if not self.has_role(role, domain):
             self.authorizer.require(
                 role, f"{method_for_request(self.request)} ({action})", self.caller, domain
             )
 
     def once(self, key: Hashable, compute: Callable[[], T]) -> T:
-        """Returns the result of `compute`, cached under `key` for this request. The items of a batch share it."""
+        """Returns the result of `compute`, cached under `key` for this request and all of its batch items."""
         if key not in self.computed:
             self.computed[key] = compute()
         value: T = self.computed[key]

@@ -1,4 +1,4 @@
-"""The checks of `rules.py` that belong to one kind of fact. Each raises a core error to refuse a change."""
+"""Admission checks that are specific to one record type. A check rejects a change by raising a `FederationError`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from controller.fleet.lifecycle.stages import (
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.fleet.vertices import DOMAINS, NODES, ends_of
 from controller.replica.node_rules import require_node
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
 from souverix.internal.v1 import facts_pb2
@@ -40,29 +40,32 @@ _OUT_OF_SERVICE: Final = (
 )
 
 
-def check_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> None:
-    """Refuses to give or take a role that the caller does not have. Raises `AccessDenied`, `InvalidWrite`."""
+def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
+    """Prevents callers from granting or revoking roles beyond their own. Raises `AccessDenied` or `InvalidWrite`."""
     domain, specs = change.key.domain, [s for s in (change.old, change.new) if s is not None]
     root = find_root_domain(change.after.state, change.after.identity.domain)
     if domain != root and specs[-1].role == int(Role.FLEET_ADMIN):
         raise InvalidWrite(
-            f"fleet-admin is bound in the root domain only; over {domain} and below it is domain-admin",
+            f"fleet-admin can only be granted in the root domain; use domain-admin for {domain} and "
+            "its descendants",
             field="spec.role",
         )
     role = max(Role(spec.role).given_by for spec in specs)
     if not change.has_role(role, domain):
         raise AccessDenied(
-            f"{change.caller.principal} has not the role {role.label} over domain {domain}, and may not give or "
-            "take it; ask somebody who has",
+            f"{change.caller.principal} cannot change this role binding without the {role.label} role "
+            f"in domain {domain}",
             principal=change.caller.principal,
             role=role.label,
             domain=domain,
         )
 
 
-def check_measurements(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
-    """The measurements of an artifact are accepted in advance, which needs the same role as accepting those of a node.
-    Anybody who writes artifacts may attach envelopes to it. Raises `AccessDenied`.
+def check_measurements(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
+    """Requires domain-admin to write an artifact that has measurements. Raises `AccessDenied`.
+
+    Such an artifact pre-approves its measurements, so it needs the same role as accepting a node's measurements.
+    Attaching envelopes needs no additional role.
     """
     new = change.new
     if new is not None and new.HasField("measurements") and differs_except("envelopes", change):
@@ -71,18 +74,22 @@ def check_measurements(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
         )
 
 
-def differs_except(field: str, change: FactChange) -> bool:
-    """Tells whether a change sets, changes or clears another field than this one. A deletion does not."""
+def differs_except(field: str, change: RecordChange) -> bool:
+    """Returns whether the change modifies any field other than `field`. Returns False for a deletion."""
     if change.new is None:
         return False
     old, new = (
-        [(each.name, value) for each, value in body.ListFields() if each.name != field]
+        [
+            (descriptor.name, value)
+            for descriptor, value in body.ListFields()
+            if descriptor.name != field
+        ]
         for body in (change.old or type(change.new)(), change.new)
     )
     return old != new
 
 
-def check_move(change: FactChange[facts_pb2.Placement]) -> None:
+def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     """Requires the operator role in both the source and the target domain of a move.
 
     Raises `AccessDenied`, `NotFound`.
@@ -96,33 +103,39 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
             check_domain(change.after, domain)
 
 
-def check_lifecycle(change: FactChange[lifecycle_pb2.LifecycleState]) -> None:
-    """Only a domain-admin ends a quarantine that waits for an attestation, or takes a decommissioning back. Raises
-    `AccessDenied`.
+def check_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> None:
+    """Requires domain-admin to revert a decommissioning, or to lift a quarantine without its required attestation.
+
+    Raises `AccessDenied`.
     """
     if change.old is None:
         return
     domain, subject, _ = change.key
-    old, before, after = (
+    old, old_stage, new_stage = (
         change.old,
         get_lifecycle_stage(change.old),
         get_lifecycle_stage(change.new),
     )
-    reachable = {before, *(TRANSITIONS[before, each].to for each in allowed_transitions(before))}
-    if before in _OUT_OF_SERVICE and after not in reachable:
-        change.require(Role.DOMAIN_ADMIN, domain, "taking a decommissioning back")
+    reachable = {
+        old_stage,
+        *(TRANSITIONS[old_stage, transition].to for transition in allowed_transitions(old_stage)),
+    }
+    if old_stage in _OUT_OF_SERVICE and new_stage not in reachable:
+        change.require(Role.DOMAIN_ADMIN, domain, "reverting a decommissioning")
     if old.requires_attestation and not (
-        change.written.requires_attestation or after in _OUT_OF_SERVICE
+        change.written.requires_attestation or new_stage in _OUT_OF_SERVICE
     ):
-        attested = ATTESTATION.read(change.after, domain, subject)
-        attested_ms = verified_ms(attested, change.after.wall_ms)
+        attestation = ATTESTATION.read(change.after, domain, subject)
+        attested_ms = verified_ms(attestation, change.after.wall_ms)
         if attested_ms is None or attested_ms <= old.last_transition_time.ToMilliseconds():
-            change.require(Role.DOMAIN_ADMIN, domain, "ending a quarantine without an attestation")
+            change.require(Role.DOMAIN_ADMIN, domain, "lifting a quarantine without an attestation")
 
 
-def check_domain_existence(change: FactChange[domain_pb2.DomainSpec]) -> None:
-    """A domain is created and deleted by a domain-admin of its parent, never under autonomy, and deleted only if it is
-    empty. Raises `AccessDenied`, `AuthorityError`, `NotFound`, `WrongState`.
+def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
+    """Checks the creation or deletion of a domain.
+
+    The caller must be a domain-admin of the parent, the write cannot be made autonomously, and only an empty domain can
+    be deleted. Raises `AccessDenied`, `AuthorityError`, `NotFound` or `WrongState`.
     """
     domain, parent = (
         change.key.domain,
@@ -134,7 +147,8 @@ def check_domain_existence(change: FactChange[domain_pb2.DomainSpec]) -> None:
     change.require(Role.DOMAIN_ADMIN, parent, "creating or deleting a domain")
     if change.context.unconfirmed:
         raise AuthorityError(
-            f"domain {domain} is not created or deleted in place of the master-of-record; retry when the link is up",
+            f"cannot create or delete domain {domain} while the master-of-record is unreachable; "
+            "retry when the link is up",
             domain=domain,
         )
     if change.new is None:
@@ -142,39 +156,43 @@ def check_domain_existence(change: FactChange[domain_pb2.DomainSpec]) -> None:
 
 
 def _check_empty(facts: Facts, domain: str) -> None:
-    below = state_of(facts).authority.children_of(domain)
-    children = [child for child in below if is_known_domain(facts, child)]
+    all_children = state_of(facts).authority.children_of(domain)
+    children = [child for child in all_children if is_known_domain(facts, child)]
     if children:
         raise WrongState(
-            f"domain {domain} still holds domain {children[0]}; delete what is below it first",
+            f"domain {domain} still has the child domain {children[0]}; delete its child domains first",
             domain=domain,
             child=children[0],
         )
     if any(nodes_in(facts, domain)):
         raise WrongState(
-            f"nodes still live in domain {domain}; move or delete them first", domain=domain
+            f"domain {domain} still has nodes; move or delete them first", domain=domain
         )
 
 
-def check_edge(change: FactChange[graph_pb2.RelationshipSpec]) -> None:
-    """Checks the ends of a relationship. Raises `InvalidWrite`, `NotFound`."""
+def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
+    """Validates a relationship's endpoints. Raises `InvalidWrite` or `NotFound`."""
     facts, new, old = change.after, change.new, change.old
     if new is None:
         return
     if old is not None and ends_of(new) != ends_of(old):
-        if all(ends_of(each.body()) != ends_of(new) for each in change.before.siblings(change.key)):
+        if all(
+            ends_of(sibling.body()) != ends_of(new)
+            for sibling in change.before.siblings(change.key)
+        ):
             raise InvalidWrite(
-                "the ends of an edge never change; delete it, and create the other one",
+                "a relationship's endpoints are immutable; delete the relationship and create a new one",
                 field="spec",
             )
-        old = None  # Another edge was created under this name at the same time.
+        # The endpoints come from a concurrently created relationship with the same name.
+        old = None
     if old is None:
-        _check_ends(facts, change.key.domain, new, change.authorizer.sees(change.caller))
+        _check_endpoints(facts, change.key.domain, new, change.authorizer.sees(change.caller))
     _check_membership(facts, new)
 
 
-def homes_of_ends(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
-    """Returns the domains of both ends. Raises `NotFound` if an end is deleted or not known here."""
+def endpoint_domains(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
+    """Returns the domains of both endpoints. Raises `NotFound` if an endpoint is deleted or unknown."""
     homes = []
     for node, domain in ((spec.from_node, spec.from_domain), (spec.to_node, spec.to_domain)):
         if node:
@@ -185,28 +203,33 @@ def homes_of_ends(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, 
     return homes[0], homes[1]
 
 
-def _check_ends(
-    facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, sees: DomainVisibility
+def _check_endpoints(
+    facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, can_read: DomainVisibility
 ) -> None:
-    for end in ends_of(spec):
-        placed = home_of(facts, end) if end.startswith(f"{NODES}/") else None
-        if not sees(placed.domain if placed is not None else end.removeprefix(f"{DOMAINS}/")):
-            raise NotFound(f"{end} is not known in {domain} or below", subject=end)
-    for home in homes_of_ends(facts, spec):
+    for endpoint in ends_of(spec):
+        node_home = home_of(facts, endpoint) if endpoint.startswith(f"{NODES}/") else None
+        if not can_read(
+            node_home.domain if node_home is not None else endpoint.removeprefix(f"{DOMAINS}/")
+        ):
+            raise NotFound(
+                f"{endpoint} not found in domain {domain} or its descendants", subject=endpoint
+            )
+    for home in endpoint_domains(facts, spec):
         if not state_of(facts).authority.is_within(home, domain):
             raise InvalidField(
                 "domain",
-                f"{domain} does not hold both ends: one is in {home}; leave the domain out for the nearest one "
-                "that does",
+                f"{domain} does not contain both endpoints (one is in {home}); omit the domain to use "
+                "their nearest common ancestor",
             )
 
 
 def _check_membership(facts: Facts, spec: graph_pb2.RelationshipSpec) -> None:
     if spec.type != graph_pb2.EDGE_TYPE_MEMBER:
         return
-    declared = DOMAIN_SPEC.read(facts, spec.to_domain, f"domains/{spec.to_domain}")
-    if declared is None or declared.kind != domain_pb2.DOMAIN_KIND_CLUSTER:
+    domain_spec = DOMAIN_SPEC.read(facts, spec.to_domain, f"domains/{spec.to_domain}")
+    if domain_spec is None or domain_spec.kind != domain_pb2.DOMAIN_KIND_CLUSTER:
         raise InvalidWrite(
-            f"domain {spec.to_domain} is no cluster; a membership leads to a domain of kind CLUSTER",
+            f"domain {spec.to_domain} is not a cluster; a MEMBER relationship must point to a domain "
+            "of kind CLUSTER",
             field="spec.to_domain",
         )

@@ -1,4 +1,4 @@
-"""Finds who still needs a release, before its artifact or its payloads are deleted."""
+"""Finds references to a release, so that artifacts and payloads are not deleted while in use."""
 
 from __future__ import annotations
 
@@ -28,15 +28,20 @@ from federation.state.state import FederationState
 from souverix.v1 import command_pb2
 
 
-def use_of_release(state: FederationState, release: VersionClaim) -> str:
-    """Describes a policy revision, job or node in the release's subtree that needs it. Empty if there is none."""
+def find_release_use(state: FederationState, release: VersionClaim) -> str:
+    """Describes a policy revision, job or node in the release's subtree that uses it, or returns "" if none does."""
     domains = live_subtree(state, release.domain)
-    uses = (find(state, domains, release) for find in (_policies, _jobs, _nodes, _assignments))
+    uses = (
+        find(state, domains, release)
+        for find in (_uses_in_policies, _uses_in_jobs, _uses_in_nodes, _uses_in_assignments)
+    )
     return next(chain.from_iterable(uses), "")
 
 
-def use_of_payload(state: FederationState, own_domain: str, digest: str) -> str:
-    """Describes one thing above, in or below a domain that declares or runs a payload; empty if none does."""
+def find_payload_use(state: FederationState, own_domain: str, digest: str) -> str:
+    """Describes one use of a payload in this domain, its ancestors or its descendants, or returns "" if it is
+    unused.
+    """
     index, needle = ReleaseIndex(state), digest.encode()
     artifacts = [
         artifact
@@ -50,75 +55,89 @@ def use_of_payload(state: FederationState, own_domain: str, digest: str) -> str:
     ]
     for artifact in artifacts:
         if artifact.exists:
-            return f"{artifact.name} declares it"
+            return f"{artifact.name} references it"
     for claim in dict.fromkeys(artifact.claim for artifact in artifacts):
-        top = own_domain if claim.domain in index.path(own_domain) else claim.domain
-        if use := use_of_release(state, claim._replace(domain=top)):
+        subtree_root = own_domain if claim.domain in index.path(own_domain) else claim.domain
+        if use := find_release_use(state, claim._replace(domain=subtree_root)):
             return use
     return ""
 
 
-def _policies(state: FederationState, domains: list[str], release: VersionClaim) -> Iterator[str]:
-    for history in chain.from_iterable(histories_in(state, each) for each in domains):
+def _uses_in_policies(
+    state: FederationState, domains: list[str], release: VersionClaim
+) -> Iterator[str]:
+    for history in chain.from_iterable(histories_in(state, domain) for domain in domains):
         for revision in history.with_releases:
-            if _names(revision.spec, release):
-                earlier = "" if revision is history.latest else f"revision {revision.id} of "
-                yield f"{earlier}{history.name} declares version {release.version}"
+            if _references_release(revision.spec, release):
+                revision_prefix = (
+                    "" if revision is history.latest else f"revision {revision.id} of "
+                )
+                yield f"{revision_prefix}{history.name} declares version {release.version}"
 
 
-def _jobs(state: FederationState, domains: list[str], release: VersionClaim) -> Iterator[str]:
+def _uses_in_jobs(
+    state: FederationState, domains: list[str], release: VersionClaim
+) -> Iterator[str]:
     for domain in domains:
         for subject in state.subjects_of(domain, "jobs"):
             job = job_of(state, resource_name(domain, subject))
-            if job and not job.marks.has_abort and _names(job.spec.action.apply_config, release):
+            if (
+                job
+                and not job.marks.has_abort
+                and _references_release(job.spec.action.apply_config, release)
+            ):
                 yield f"{job.name} declares version {release.version}"
 
 
-def _nodes(state: FederationState, domains: list[str], release: VersionClaim) -> Iterator[str]:
+def _uses_in_nodes(
+    state: FederationState, domains: list[str], release: VersionClaim
+) -> Iterator[str]:
     facts, needle = StateScan(state), release.version.encode()
     for domain in domains:
         for node in nodes_in(facts, domain):
             desired = facts.winner(Key(domain, node.subject, DESIRED_STATE))
             actual = facts.winner(Key(domain, node.subject, ACTUAL_STATE))
-            # The version appears literally in the events, so only those that contain it need decoding.
-            if not any(each is not None and needle in each.raw for each in (desired, actual)):
+            # The version appears verbatim in encoded events, so skip decoding events that do not contain it.
+            if not any(write is not None and needle in write.raw for write in (desired, actual)):
                 continue
             if actual and any(
                 matches_version(release, c.version, c.name) for c in actual.body().components
             ):
                 yield f"{node.subject} runs version {release.version}"
-            if desired and _names(desired.body(), release):
-                yield f"{node.subject} is to run version {release.version}"
+            if desired and _references_release(desired.body(), release):
+                yield f"{node.subject} has desired version {release.version}"
 
 
-def _assignments(
+def _uses_in_assignments(
     state: FederationState, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
-    """Finds nodes that pin a revision which their policy's history no longer retains, or would roll back to one."""
+    """Finds nodes that are pinned to the release or would roll back to it, even through an already pruned revision."""
     facts = StateScan(state)
     # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
-    needles = [each.encode() for each in _revisions_naming(facts, release)]
+    needles = [revision_id.encode() for revision_id in _find_revisions_using(facts, release)]
     for domain in domains if needles else ():
         assignments = Assignments(facts, domain)
         for node in nodes_in(facts, domain):
             writes = facts.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
-            if any(needle in each.raw for each in writes for needle in needles) and any(
+            if any(needle in write.raw for write in writes for needle in needles) and any(
                 matches_version(release, version, name)
                 for name, version in assignments.of(node.subject).releases()
             ):
-                yield f"{node.subject} has version {release.version} in its present or previous assignment"
+                yield f"{node.subject} has version {release.version} in its current or previous assignment"
 
 
-def _revisions_naming(facts: StateScan, release: VersionClaim) -> Iterator[str]:
+def _find_revisions_using(facts: StateScan, release: VersionClaim) -> Iterator[str]:
     for owner in related_domains(facts, release.domain):
         for subject in facts.state.subjects_of(owner, "revisions"):
             record = POLICY_REVISION.read(facts, owner, subject)
-            if record is not None and _names(record.spec, release):
+            if record is not None and _references_release(record.spec, release):
                 yield subject.partition(".")[2]
 
 
-def _names(declared: StateDeclaration | command_pb2.ApplyConfig, release: VersionClaim) -> bool:
+def _references_release(
+    spec: StateDeclaration | command_pb2.ApplyConfig, release: VersionClaim
+) -> bool:
     return any(
-        matches_version(release, declared.components[name].target_version, name)
-        for name in declared.components
+        matches_version(release, spec.components[name].target_version, name)
+        for name in spec.components
     )

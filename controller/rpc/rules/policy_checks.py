@@ -1,11 +1,16 @@
-"""Keeps nodes under the policies of the domains above them: checks of `rules.py`. Each raises `AccessDenied`.
+"""Admission checks that protect the policies of ancestor domains. They raise `AccessDenied`.
 
-- To take a node out of an enforced policy, the caller must be an operator of the policy's domain.
-- To bring a node under a policy with tags, the caller must be a viewer of the policy's domain, since the node shows the
-  policy. This is not needed if the policy already applies to a node of the same domain.
+They maintain two invariants:
 
-The policies and bindings of all domains above reach every controller, so the checks need no link. They read the nodes
-that a request names, and samples of the others.
+- Only an operator of an enforced policy's domain can exempt a node from that policy.
+- Only a viewer of a tag-selected policy's domain can make it apply to a node, because the node reveals the policy's
+  contents. This does not apply if the policy already covers another node in the same domain.
+
+For example, suppose that `global` enforces version 2.0 on nodes tagged `radio`. A zone operator can neither remove the
+tag from a node, nor send it a command to install 1.0, nor register different content as version 2.0.
+
+Every controller replicates its ancestors' policies and role bindings, so the checks also work while disconnected. They
+evaluate the nodes in the request and representative samples of the rest. This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.domain import live_subtree
 from controller.readmodel.node_samples import sample_policy_nodes
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
@@ -54,27 +59,27 @@ from souverix.v1 import (
     policy_pb2,
 )
 
-#: A node: its domain and its subject.
-_Node = tuple[str, str]
+#: A node's (domain, subject).
+_NodeRef = tuple[str, str]
 
-#: Returns one revision of each policy on a domain's path.
-_Reader = Callable[[Facts, str], list[PolicyAtRevision]]
+#: A function that selects one revision of each policy on a domain's path.
+_RevisionSelector = Callable[[Facts, str], list[PolicyAtRevision]]
 
 
-class _Governed(NamedTuple):
-    """A node under a policy that is enforced against the caller."""
+class _GovernedNode(NamedTuple):
+    """An enforced policy that the caller may not override, and the domain of a node that it applies to."""
 
     policy: PolicyAtRevision
     domain: str
 
     def versions(self) -> Iterator[tuple[str, str]]:
-        """Yields the versions that the policy gives the node, each with its component."""
+        """Yields (version, component) for every version that the policy specifies."""
         for declared, version in get_declared_versions(self.policy.spec).items():
             yield version, declared.component
 
 
-def check_node_spec(change: FactChange[node_pb2.NodeSpec]) -> None:
-    """Tags select policies."""
+def check_node_spec(change: RecordChange[node_pb2.NodeSpec]) -> None:
+    """Checks node creation, deletion and tag changes, because tags select policies."""
     old, new, domain = change.old, change.new, change.key.domain
     if old is None:
         _check_node(change, None, domain)
@@ -84,21 +89,21 @@ def check_node_spec(change: FactChange[node_pb2.NodeSpec]) -> None:
         _check_node(change, domain, domain)
 
 
-def check_join_token(change: FactChange[facts_pb2.JoinTokenRecord]) -> None:
+def check_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> None:
     """Creating a token requires the same permissions as creating its nodes. Revoking a token does not."""
     if change.old is None and change.written.spec.HasField("node_spec"):
         _check_future_node(change, change.written.spec.node_spec)
 
 
-def check_endorsement_key(change: FactChange[endorsement_pb2.EndorsementKeySpec]) -> None:
-    """Listing a TPM requires the same permissions as creating its node."""
+def check_endorsement_key(change: RecordChange[endorsement_pb2.EndorsementKeySpec]) -> None:
+    """Registering a TPM requires the same permissions as creating its node."""
     if change.new is not None and change.new.tags:
         _check_future_node(change, entry_node_spec(change.new))
 
 
-def _check_future_node(change: FactChange, spec: node_pb2.NodeSpec) -> None:
+def _check_future_node(change: RecordChange, spec: node_pb2.NodeSpec) -> None:
     """Checks the spec of a node that an enrollment will create, by drafting the spec and reverting the draft."""
-    # The id is random so that the caller cannot prepare a node whose desired state would hide policies from the check.
+    # A random ID prevents the caller from preparing a node whose desired state would hide policies from the check.
     key = Key(change.key.domain, f"nodes/{secrets.token_hex(16)}", NODE_SPEC)
     mark = change.after.mark()
     try:
@@ -108,8 +113,8 @@ def _check_future_node(change: FactChange, spec: node_pb2.NodeSpec) -> None:
         change.after.revert(mark)
 
 
-def check_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
-    """An override can name a policy, or remove a component."""
+def check_desired_state(change: RecordChange[node_pb2.DesiredState]) -> None:
+    """Checks a node override that selects a different policy or changes the set of components."""
     new, domain = change.new, change.key.domain
     if new is None:
         return
@@ -118,28 +123,26 @@ def check_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
         _check_node(change, None if change.former_home is None else domain, domain)
 
 
-def check_move(change: FactChange[facts_pb2.Placement]) -> None:
-    """Other domains have other policies."""
+def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
+    """Checks a node move, because different policies apply in the target domain."""
     home = change.former_home
     if home is not None and home.domain != change.written.domain:
         _check_node(change, home.domain, change.written.domain)
 
 
-def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
-    """A command must not give a node another version or configuration than an enforced policy does."""
+def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
+    """Rejects a command whose version or configuration contradicts an enforced policy."""
     if change.written.action.HasField("apply_config"):
         nodes = [(change.key.domain, f"nodes/{node}") for node in change.written.nodes]
         _check_apply(change, change.written.action.apply_config, nodes)
 
 
-def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
-    """An artifact is the content of a version. For an enforced one, it may only be a copy of what the policy's domain
-    has.
-    """
+def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
+    """Rejects an artifact for an enforced version unless its digest matches an artifact in the policy's domain."""
     new, supply_policy = change.new, AdmissionPolicy(change.before, 0)
     if new is None:
         return
-    for node in _governed_in_any_revision(change):
+    for node in _find_governed_nodes_in_any_revision(change):
         for version, component in node.versions():
             if matches_version(new, version, component) and new.digest not in supply_policy.digests(
                 node.policy.domain, version, component
@@ -147,111 +150,125 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
                 _require_operator(change, node.policy)
 
 
-def check_supply_policy(change: FactChange) -> None:
-    """A supply policy or an artifact must not hold an enforced version back: a weaker one would take its place."""
+def check_supply_policy(change: RecordChange) -> None:
+    """Rejects a supply policy or artifact change that would block an enforced version.
+
+    A version with lower precedence would otherwise take effect.
+    """
     before, after = AdmissionPolicy(change.before, 0), AdmissionPolicy(change.after, 0)
-    for node in _governed_in_any_revision(change):
+    for node in _find_governed_nodes_in_any_revision(change):
         for version in node.versions():
             if before.admits(node.domain, *version) and not after.admits(node.domain, *version):
                 _require_operator(change, node.policy)
 
 
-def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
-    """A policy can take the place of an upstream policy that nodes name."""
+def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
+    """Checks a policy creation or deletion that shadows or unmasks an ancestor's policy that nodes select by ID."""
     old, new = change.old, change.new
     policy_id = change.key.subject.partition("/")[2]
-    for policy in _policies_along(change, change.key.domain):
+    for policy in _policies_on_path(change, change.key.domain):
         if policy.policy != policy_id or not policy.spec.tags:
             continue
-        if old is None and _is_guarded(change, policy) and _is_named_below(change, policy):
+        if old is None and _is_guarded(change, policy) and _is_selected_by_id(change, policy):
             _require_operator(change, policy)
         is_hidden = not change.has_role(Role.VIEWER, policy.domain)
-        if new is None and is_hidden and _is_named_below(change, policy):
+        if new is None and is_hidden and _is_selected_by_id(change, policy):
             _require_viewer(change, policy)
 
 
-def check_job(change: FactChange[job_pb2.JobSpec]) -> None:
-    """A job is checked for all nodes of its subtree, because its filter can match others later."""
+def check_job(change: RecordChange[job_pb2.JobSpec]) -> None:
+    """Checks a job against all nodes in its subtree, because its filter may match additional nodes later."""
     if change.new is not None and change.new.action.HasField("apply_config"):
         _check_apply(change, change.new.action.apply_config)
 
 
-def _check_node(change: FactChange, source: str | None, target: str | None) -> None:
-    """`source` and `target` are the node's domain before and after the change. None: it does not exist."""
+def _check_node(change: RecordChange, source: str | None, target: str | None) -> None:
+    """Checks how a change affects the policies that apply to a node.
+
+    `source` and `target` are the node's domains before and after the change, or None if it does not exist at that
+    point.
+    """
     if not any(_has_foreign_policy(change, domain) for domain in (source, target) if domain):
         return
     subject = change.key.subject
-    current = (
-        select_node_policies(change.before, source, subject, _policies_along(change, source))
+    current_policies = (
+        select_node_policies(change.before, source, subject, _policies_on_path(change, source))
         if source
         else []
     )
     if target is None:
-        # A policy without tags applies as well to a node that is created in the place of this one.
-        for policy in current:
+        # Deleting and recreating a node cannot evade a policy without tags, so only tagged policies are checked.
+        for policy in current_policies:
             if policy.spec.enforced and policy.spec.tags:
                 _require_operator(change, policy)
         return
-    # The node can get any of these revisions, and their selectors can differ.
-    for read in (*_IN_EFFECT, written_policies_on_path):
-        before = (
+    # The node may receive any of these revisions, and their selectors can differ.
+    for read in (*_EFFECTIVE_REVISIONS, written_policies_on_path):
+        old_policies = (
             select_node_policies(
-                change.before, source, subject, _policies_along(change, source, read)
+                change.before, source, subject, _policies_on_path(change, source, read)
             )
             if source
             else []
         )
-        along = _policies_along(change, target, read)
-        for policy in select_node_policies(change.after, target, subject, along):
-            if policy.spec.tags and all(policy.name != each.name for each in before):
-                _check_entry(change, policy, target, along)
-    guarded = {policy.name: policy for policy in current if _is_guarded(change, policy)}
-    if source and guarded:
-        for read in _IN_EFFECT:
-            had = _effects(change, change.before, source, read)
-            lost = had - _effects(change, change.after, target, read)
-            for name in sorted(guarded.keys() & {name for name, _ in lost}):
-                _require_operator(change, guarded[name])
+        path_policies = _policies_on_path(change, target, read)
+        for policy in select_node_policies(change.after, target, subject, path_policies):
+            if policy.spec.tags and all(policy.name != previous.name for previous in old_policies):
+                _check_policy_visible(change, policy, target, path_policies)
+    guarded_policies = {
+        policy.name: policy for policy in current_policies if _is_guarded(change, policy)
+    }
+    if source and guarded_policies:
+        for read in _EFFECTIVE_REVISIONS:
+            old_effects = _policy_effects(change, change.before, source, read)
+            lost_effects = old_effects - _policy_effects(change, change.after, target, read)
+            for name in sorted(guarded_policies.keys() & {name for name, _ in lost_effects}):
+                _require_operator(change, guarded_policies[name])
 
 
-def _effects(change: FactChange, facts: Facts, domain: str, read: _Reader) -> set[tuple[str, str]]:
+def _policy_effects(
+    change: RecordChange, facts: Facts, domain: str, read: _RevisionSelector
+) -> set[tuple[str, str]]:
     """Returns the effects of policies on the node, as pairs of a policy name and a description."""
     subject = change.key.subject
-    effective = effective_state(facts, domain, subject, _policies_along(change, domain, read))
+    effective = effective_state(facts, domain, subject, _policies_on_path(change, domain, read))
     node, effects = node_declaration(facts, domain, subject), set()
     for policy in effective.policies:
         effects.add((policy.name, "applies"))
-        if node.matches(policy.spec) or not _has_namesake(facts, policy, domain):
+        if node.matches(policy.spec) or not _may_be_shadowed(facts, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
     for field, values in effective.contributions.items():
-        decided = [
+        winning_values = [
             *winning_contributions(values).items(),
             *(((), e) for e in values[-1:] if not e.merges),
         ]
-        effects |= {(value.source, f"{field} {keys}") for keys, value in decided}
+        effects |= {(value.source, f"{field} {keys}") for keys, value in winning_values}
     return effects
 
 
-def _has_namesake(facts: Facts, policy: PolicyAtRevision, domain: str) -> bool:
+def _may_be_shadowed(facts: Facts, policy: PolicyAtRevision, domain: str) -> bool:
     """Returns whether a policy with the same ID was ever written further down the path to `domain`.
 
-    An approval or a rollback can put that policy into effect without passing these checks. It then replaces `policy`
-    for the nodes that name the ID.
+    An approval or rollback can activate that policy without passing these checks. It would then shadow `policy` for the
+    nodes that select the ID.
     """
     path = path_to(facts, domain)
     downstream = path[path.index(policy.domain) + 1 :]
-    return any(history_of(facts, each, policy.policy).revisions for each in downstream)
+    return any(history_of(facts, descendant, policy.policy).revisions for descendant in downstream)
 
 
-def _check_entry(
-    change: FactChange, policy: PolicyAtRevision, domain: str, along: list[PolicyAtRevision]
+def _check_policy_visible(
+    change: RecordChange,
+    policy: PolicyAtRevision,
+    domain: str,
+    path_policies: list[PolicyAtRevision],
 ) -> None:
-    """Checks that the caller may read a policy, or can read it already from a node of the domain."""
+    """Requires the viewer role for a newly applied policy, unless it already applies to a node in `domain`."""
 
     def applies_already() -> bool:
         facts = StateScan(change.after.state)
         return any(
-            policy in select_node_policies(facts, *node, along)
+            policy in select_node_policies(facts, *node, path_policies)
             for node in sample_policy_nodes(policy, {domain}, change.after.state, change.nodes)
         )
 
@@ -262,60 +279,69 @@ def _check_entry(
 
 
 def _check_apply(
-    change: FactChange, apply: command_pb2.ApplyConfig, nodes: Iterable[_Node] | None = None
+    change: RecordChange, apply: command_pb2.ApplyConfig, nodes: Iterable[_NodeRef] | None = None
 ) -> None:
-    """Checks a command for some nodes, or for all nodes below."""
-    for policy, _ in _governed(change, _current_at_owners, nodes):
+    """Checks an apply action against the enforced policies of `nodes`, or of the whole subtree if that is None."""
+    for policy, _ in _find_governed_nodes(change, _current_at_owners, nodes):
         if _contradicts(apply, policy):
             _require_operator(change, policy)
 
 
-def _governed_in_any_revision(change: FactChange) -> Iterator[_Governed]:
-    """Like `_governed`, but includes the earlier revisions that nodes hold during a rollout or after an abort."""
-    return (node for read in _IN_EFFECT for node in _governed(change, read))
+def _find_governed_nodes_in_any_revision(change: RecordChange) -> Iterator[_GovernedNode]:
+    """Like `_find_governed_nodes`, but includes older revisions that nodes keep during a rollout or after an abort."""
+    return (node for read in _EFFECTIVE_REVISIONS for node in _find_governed_nodes(change, read))
 
 
-def _governed(
-    change: FactChange, read: _Reader, nodes: Iterable[_Node] | None = None
-) -> Iterator[_Governed]:
-    """Yields the policies that are enforced against the caller: for some nodes, or for samples of all nodes below."""
-    guarded = {policy.name for policy in _guarded(change)}
+def _find_governed_nodes(
+    change: RecordChange, read: _RevisionSelector, nodes: Iterable[_NodeRef] | None = None
+) -> Iterator[_GovernedNode]:
+    """Yields the enforced policies on `nodes` that the caller may not override.
+
+    If `nodes` is None, representative nodes from the whole subtree are used.
+    """
+    guarded_names = {policy.name for policy in _guarded_policies(change)}
     if nodes is None:
-        along = _policies_along(change, change.key.domain, read)
+        path_policies = _policies_on_path(change, change.key.domain, read)
         nodes = (
-            node for each in along if each.name in guarded for node in _samples_below(change, each)
+            node
+            for candidate in path_policies
+            if candidate.name in guarded_names
+            for node in _sample_subtree_nodes(change, candidate)
         )
     facts = StateScan(change.after.state)
-    for domain, subject in nodes if guarded else ():
+    for domain, subject in nodes if guarded_names else ():
         for policy in select_node_policies(
-            facts, domain, subject, _policies_along(change, domain, read)
+            facts, domain, subject, _policies_on_path(change, domain, read)
         ):
-            if policy.name in guarded:
-                yield _Governed(policy, domain)
+            if policy.name in guarded_names:
+                yield _GovernedNode(policy, domain)
 
 
 def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAtRevision) -> bool:
-    """Returns whether a command sets another version, payload, configuration or updater than a policy does."""
+    """Returns whether a command's version, payload, configuration or updater contradicts a policy."""
     for name in set(apply.components) & set(policy.spec.components):
-        sent, enforced = apply.components[name], policy.spec.components[name]
-        if sent.updater not in ("", enforced.updater) and (
-            enforced.updater or sent.updater in REMOVALS
+        requested, enforced = apply.components[name], policy.spec.components[name]
+        if requested.updater not in ("", enforced.updater) and (
+            enforced.updater or requested.updater in REMOVALS
         ):
             return True
         if enforced.target_version and (
-            sent.payload_digest or sent.target_version not in ("", enforced.target_version)
+            requested.payload_digest
+            or requested.target_version not in ("", enforced.target_version)
         ):
             return True
-        has_documents = enforced.HasField("configuration") and sent.HasField("document")
-        if has_documents and sent.document != _enforced_on(
-            sent.document, enforced.configuration, policy
+        has_documents = enforced.HasField("configuration") and requested.HasField("document")
+        if has_documents and requested.document != _apply_configuration(
+            requested.document, enforced.configuration, policy
         ):
             return True
     return False
 
 
-def _enforced_on(document: Struct, configuration: Struct, policy: PolicyAtRevision) -> Struct:
-    """Returns what one of a policy's configurations makes of a document."""
+def _apply_configuration(
+    document: Struct, configuration: Struct, policy: PolicyAtRevision
+) -> Struct:
+    """Returns `document` after the policy's `configuration` has been applied to it."""
     if policy.spec.configuration_mode == node_pb2.CONFIGURATION_MODE_REPLACE:
         return configuration
     merged = copy.deepcopy(document)
@@ -323,31 +349,31 @@ def _enforced_on(document: Struct, configuration: Struct, policy: PolicyAtRevisi
     return merged
 
 
-def _is_named_below(change: FactChange, policy: PolicyAtRevision) -> bool:
-    """Tells whether a node in the domain of the change, or below, names a policy's id."""
+def _is_selected_by_id(change: RecordChange, policy: PolicyAtRevision) -> bool:
+    """Returns whether any node in the changed domain's subtree selects the policy by ID."""
     facts = StateScan(change.after.state)
     return any(
         referenced_policy_id(facts, *node) == policy.policy
-        for node in _samples_below(change, policy)
+        for node in _sample_subtree_nodes(change, policy)
     )
 
 
-def _samples_below(change: FactChange, policy: PolicyAtRevision) -> Iterator[_Node]:
+def _sample_subtree_nodes(change: RecordChange, policy: PolicyAtRevision) -> Iterator[_NodeRef]:
     state = change.after.state
     return sample_policy_nodes(
         policy, set(live_subtree(state, change.key.domain)), state, change.nodes
     )
 
 
-def _has_foreign_policy(change: FactChange, domain: str) -> bool:
-    """Tells whether a domain's path has a policy in a domain where the caller is not an operator."""
+def _has_foreign_policy(change: RecordChange, domain: str) -> bool:
+    """Returns whether `domain` is subject to a policy from a domain in which the caller is not an operator."""
     return change.authorizer.enforced and change.once(
         (_has_foreign_policy, domain),
         lambda: (
             not all(
-                change.has_role(Role.OPERATOR, each.domain)
-                for read in _IN_EFFECT
-                for each in _policies_along(change, domain, read)
+                change.has_role(Role.OPERATOR, policy.domain)
+                for read in _EFFECTIVE_REVISIONS
+                for policy in _policies_on_path(change, domain, read)
             )
         ),
     )
@@ -355,42 +381,48 @@ def _has_foreign_policy(change: FactChange, domain: str) -> bool:
 
 def _current_at_owners(facts: Facts, domain: str) -> list[PolicyAtRevision]:
     """Like `policies_on_path`, but ignores downstream approval requirements, which must not suspend enforcement."""
-    histories = (each for owner in path_to(facts, domain) for each in histories_in(facts, owner))
-    return policies_at_revisions((each, each.current) for each in histories)
+    histories = (
+        history for owner in path_to(facts, domain) for history in histories_in(facts, owner)
+    )
+    return policies_at_revisions((history, history.current) for history in histories)
 
 
-#: The revisions that nodes have, or can get without another approval.
-_IN_EFFECT: Final[tuple[_Reader, ...]] = (
+#: Selectors for the revisions that nodes have, or can receive without further approval.
+_EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
     _current_at_owners,
     policies_on_path,
     stable_policies_on_path,
 )
 
 
-def _policies_along(
-    change: FactChange,
+def _policies_on_path(
+    change: RecordChange,
     domain: str,
-    read: _Reader = _current_at_owners,
+    read: _RevisionSelector = _current_at_owners,
 ) -> list[PolicyAtRevision]:
     return change.once((read, domain), lambda: read(change.before, domain))
 
 
-def _guarded(change: FactChange) -> list[PolicyAtRevision]:
-    """Returns the policies above the change that are enforced against the caller."""
+def _guarded_policies(change: RecordChange) -> list[PolicyAtRevision]:
+    """Returns the enforced policies on the changed domain's path that the caller may not override."""
     domain = change.key.domain
-    along = _policies_along(change, domain) if _has_foreign_policy(change, domain) else []
-    return [each for each in along if _is_guarded(change, each)]
+    path_policies = _policies_on_path(change, domain) if _has_foreign_policy(change, domain) else []
+    return [policy for policy in path_policies if _is_guarded(change, policy)]
 
 
-def _is_guarded(change: FactChange, policy: PolicyAtRevision) -> bool:
-    """Tells whether a policy is enforced against the caller."""
+def _is_guarded(change: RecordChange, policy: PolicyAtRevision) -> bool:
+    """Returns whether a policy is enforced and the caller may not override it."""
     return policy.spec.enforced and not change.has_role(Role.OPERATOR, policy.domain)
 
 
-def _require_operator(change: FactChange, policy: PolicyAtRevision) -> None:
-    change.require(Role.OPERATOR, policy.domain, f"taking a node out of the enforced {policy.name}")
+def _require_operator(change: RecordChange, policy: PolicyAtRevision) -> None:
+    change.require(
+        Role.OPERATOR, policy.domain, f"exempting a node from the enforced policy {policy.name}"
+    )
 
 
-def _require_viewer(change: FactChange, policy: PolicyAtRevision) -> None:
-    action = f"bringing a node under a policy of {policy.domain} that applies to no node of its domain yet"
+def _require_viewer(change: RecordChange, policy: PolicyAtRevision) -> None:
+    action = (
+        f"applying a policy from {policy.domain} that does not yet apply to any node in this domain"
+    )
     change.require(Role.VIEWER, policy.domain, action)

@@ -1,4 +1,4 @@
-"""Refuses the writes that uncover an overruled purge: checks of `rules.py`."""
+"""Admission checks that reject writes which would unintentionally activate a currently overridden purge."""
 
 from __future__ import annotations
 
@@ -18,24 +18,26 @@ from controller.fleet.desired.software import (
     written_policies_on_path,
 )
 from controller.fleet.facts import exists, resource_name
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, PLACEMENT
 from souverix.settings.applications import PURGED
 from souverix.v1 import policy_pb2
 
 
-def check_node(change: FactChange) -> None:
-    """Checks a node's description, its desired state, or its move. Raises `WrongState`."""
+def check_node(change: RecordChange) -> None:
+    """Checks a change to a node's spec, desired state or placement. Raises `WrongState`."""
     domain, subject, aspect = change.key
     if change.new is None or not exists(change.before, domain, subject):
         return
-    own = DESIRED_STATE.read(change.before, domain, subject)
+    override = DESIRED_STATE.read(change.before, domain, subject)
     target = change.new.domain if aspect == PLACEMENT else domain
     for read in (policies_on_path, stable_policies_on_path):
-        along = change.once((read, domain), partial(read, change.before, domain))
-        if any(_purges(each.spec) for each in along) or (own is not None and _purges(own)):
-            old = effective_state(change.before, domain, subject, along)
+        path_policies = change.once((read, domain), partial(read, change.before, domain))
+        if any(_has_purge(policy.spec) for policy in path_policies) or (
+            override is not None and _has_purge(override)
+        ):
+            old = effective_state(change.before, domain, subject, path_policies)
             new = effective_state(change.after, target, subject, read(change.after, target))
             if reason := describe_exposed_purge(
                 old, new, [subject] if aspect == DESIRED_STATE else []
@@ -43,35 +45,40 @@ def check_node(change: FactChange) -> None:
                 raise WrongState(reason, subject=subject)
 
 
-def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
-    """Compares a policy with each other one on its path, for a node with the tags of both. Raises `WrongState`."""
+def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
+    """Checks a policy against every other policy on its path, assuming a node with the tags of both.
+
+    Raises `WrongState`.
+    """
     domain, subject, _ = change.key
     name = resource_name(domain, subject)
-    edited = (
+    after_edit = (
         [PolicyAtRevision(domain, subject.partition("/")[2], change.new)]
         if change.new is not None
         else []
     )
-    # Nodes keep a purge in a stable revision until the edit that withdraws it has been approved and rolled out.
-    for along in (
+    # A purge in a stable revision stays in effect until the edit that removes it has been approved and rolled out.
+    for path_policies in (
         written_policies_on_path(change.before, domain),
         stable_policies_on_path(change.before, domain),
     ):
-        own = [each for each in along if each.name == name]
-        for other in (each for each in along if each.name != name):
-            tags = {tag for each in (other, *own) for tag in each.spec.tags}
-            if any(_purges(each.spec) for each in (other, *own)):
+        before_edit = [policy for policy in path_policies if policy.name == name]
+        for other in (policy for policy in path_policies if policy.name != name):
+            tags = {tag for policy in (other, *before_edit) for tag in policy.spec.tags}
+            if any(_has_purge(policy.spec) for policy in (other, *before_edit)):
                 old, new = (
                     merge_policies(
                         sort_by_precedence(
-                            e for e in (other, *mine) if tags.issuperset(e.spec.tags)
+                            candidate
+                            for candidate in (other, *variant)
+                            if tags.issuperset(candidate.spec.tags)
                         )
                     )
-                    for mine in (own, edited)
+                    for variant in (before_edit, after_edit)
                 )
                 if reason := describe_exposed_purge(old, new):
                     raise WrongState(reason, subject=name)
 
 
-def _purges(level: StateDeclaration) -> bool:
-    return any(each.updater == PURGED for each in level.components.values())
+def _has_purge(level: StateDeclaration) -> bool:
+    return any(component.updater == PURGED for component in level.components.values())

@@ -1,4 +1,4 @@
-"""The steps of `rules.py` that record revisions, approval requirements and emergency overrides."""
+"""Admission steps that record policy revisions, approval requirements and emergency overrides."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from controller.fleet.revisions.edits import draft_revision
 from controller.fleet.revisions.history import PolicyHistory, histories_in, history_of
 from controller.fleet.revisions.marks import overridden
 from controller.fleet.rollouts.jobs import job_of
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.freeze_checks import authorize_emergency
 from federation.events.aspects import APPROVAL_REQUIREMENT, POLICY_HISTORY
 from federation.events.identifiers import Key
@@ -16,15 +16,15 @@ from federation.events.invalid_values import MAX_SECONDS
 from souverix.v1 import domain_pb2, job_pb2, policy_pb2
 
 
-def history_before(change: FactChange[policy_pb2.PolicySpec]) -> PolicyHistory:
-    """Returns the history of the edited policy without the edit."""
+def history_before(change: RecordChange[policy_pb2.PolicySpec]) -> PolicyHistory:
+    """Returns the policy's history as it was before the change."""
     return history_of(change.before, change.key.domain, change.key.subject.partition("/")[2])
 
 
-def record_revision(change: FactChange[policy_pb2.PolicySpec]) -> None:
-    """Records an edit in the policy's history, unless the request has done so, as an undo does.
+def record_revision(change: RecordChange[policy_pb2.PolicySpec]) -> None:
+    """Records an edit in the policy's history, unless the request has already done so (as an undo does).
 
-    This must be the last step, because `change.before` does not hide what a step drafts.
+    This must be the last admission step, because writes drafted by a step are visible in `change.before`.
     """
     index = Key(*change.key[:2], POLICY_HISTORY)
     if change.before.siblings(index) == change.after.siblings(index):
@@ -38,10 +38,11 @@ def record_revision(change: FactChange[policy_pb2.PolicySpec]) -> None:
         )
 
 
-def record_requirement(change: FactChange[domain_pb2.DomainSpec]) -> None:
-    """Records when a domain starts to require approval: after every edit and promotion, whatever the clocks say.
+def record_requirement(change: RecordChange[domain_pb2.DomainSpec]) -> None:
+    """Records the time from which a domain requires approval.
 
-    A domain already under an ancestor's requirement inherits its start, so that no waiting revision is exempted.
+    The time is later than every existing edit and promotion, regardless of clock skew. A domain that is already subject
+    to an ancestor's requirement inherits its start time, so that no pending revision becomes exempt.
     """
     was_required = change.old is not None and change.old.requires_approval
     if was_required or change.new is None or not change.new.requires_approval:
@@ -56,14 +57,14 @@ def record_requirement(change: FactChange[domain_pb2.DomainSpec]) -> None:
         for revision in history.revisions
     )
     start_ms = required_since_ms(facts, known_domain) or max([change.after.wall_ms, *times_ms])
-    # A descendant can record the last valid time, and a later one would be read as absent.
+    # A descendant may have recorded the maximum timestamp, and anything later would be read as unset.
     start_time = timestamp(min(start_ms, MAX_SECONDS * 1000))
     change.context.write(
         domain, subject, APPROVAL_REQUIREMENT, APPROVAL_REQUIREMENT.message(start_time=start_time)
     )
 
 
-def record_job_emergency(change: FactChange[job_pb2.JobSpec]) -> None:
+def record_job_emergency(change: RecordChange[job_pb2.JobSpec]) -> None:
     """Records which freezes the author of an emergency job may override. Raises `AccessDenied`."""
     job = job_of(change.after, resource_name(*change.key[:2]))
     if job is not None and (reason := job.spec.override_constraints):

@@ -1,43 +1,44 @@
-"""Rejects a new domain secret that no node could read, or that a stolen controller might: checks of `rules.py`."""
+"""Admission checks that reject a new domain secret if no node could read it or a compromised controller might."""
 
 from __future__ import annotations
 
 from google.protobuf.message import Message
 
 from controller.fleet import recovery
-from controller.rpc.rules.change import FactChange
-from controller.rpc.template_checks import configurations_in
+from controller.rpc.rules.change import RecordChange
+from controller.rpc.template_checks import find_configurations
 from federation.errors import InvalidWrite
 from souverix.trust.documents import document_of
 from souverix.trust.secret_values import PREFIX, Names, domain_of, key_name_of, secrets_in
 
 
-def check_domains(change: FactChange) -> None:
-    """Raises `InvalidWrite` for a new secret of a domain in another branch.
+def check_domains(change: RecordChange) -> None:
+    """Raises `InvalidWrite` for a new secret that is encrypted for a domain in another branch of the tree.
 
-    A domain that is retired, or not known here, passes: a site that has moved keeps the secrets of its former domain.
+    Retired and unknown domains are allowed, because a site that has moved keeps the secrets of its former domain.
     """
-    tree, here = change.after.state.authority, change.key.domain
-    for names, text in sorted(_secrets_of(change.new) - _secrets_of(change.old)):
-        domain = domain_of(key_name_of(text))
-        is_related = tree.is_within(here, domain) or tree.is_within(domain, here)
+    tree, target_domain = change.after.state.authority, change.key.domain
+    for names, ciphertext in sorted(_collect_secrets(change.new) - _collect_secrets(change.old)):
+        domain = domain_of(key_name_of(ciphertext))
+        is_related = tree.is_within(target_domain, domain) or tree.is_within(domain, target_domain)
         if domain in tree.records and not is_related:
             raise InvalidWrite(
-                f"the secret {'.'.join(names)[:80]} is for the nodes of domain {domain}: set it again for {here}",
+                f"secret {'.'.join(names)[:80]} is encrypted for domain {domain}; set the secret "
+                f"again for domain {target_domain}",
                 field="configuration",
             )
 
 
-def check_recovery_mode(change: FactChange) -> None:
-    """Raises `InRecoveryMode` for a new domain secret: its key may be one that an excluded controller holds."""
-    secrets = _secrets_of(change.new)
-    if secrets and any(key_name_of(text) for _, text in secrets - _secrets_of(change.old)):
+def check_recovery_mode(change: RecordChange) -> None:
+    """Raises `InRecoveryMode` for a new domain secret during recovery, when an excluded controller may have the key."""
+    secrets = _collect_secrets(change.new)
+    if secrets and any(key_name_of(text) for _, text in secrets - _collect_secrets(change.old)):
         after = change.after
         recovery.require_not_recovering(after.state, after.identity, "accept new domain secrets")
 
 
-def _secrets_of(declared: Message | None) -> set[tuple[Names, str]]:
-    if declared is None or PREFIX.encode() not in declared.SerializeToString():
+def _collect_secrets(spec: Message | None) -> set[tuple[Names, str]]:
+    if spec is None or PREFIX.encode() not in spec.SerializeToString():
         return set()
-    documents = (document_of(each) for _, each in configurations_in(declared))
+    documents = (document_of(configuration) for _, configuration in find_configurations(spec))
     return {secret for document in documents for secret in secrets_in(document)}

@@ -1,6 +1,6 @@
-"""The severity limit of the supply policy: the checks of `rules.py` for facts that newly name a release.
+"""Admission checks that enforce the supply policy's vulnerability severity limit on newly referenced releases.
 
-Only the writes of clients come here. So a feed changes nothing that is in force, and nothing that arrives by sync.
+Only client writes are checked, so a feed update never affects active releases or changes that arrive by sync.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.platforms import release_contents, select_sbom
 from controller.fleet.supply.trust import effective_policy
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.revision_checks import history_before
 from federation.errors import SeverityLimitExceeded
 from federation.events.aspects import POLICY
@@ -27,57 +27,66 @@ from souverix.v1 import artifact_pb2, job_pb2, rollout_pb2
 
 
 class ReviewNeeded(Exception):
-    """A decision cannot wait for an SBOM. So its caller reviews these releases, and decides again."""
+    """Tells the caller to review these releases and rerun the decision, which cannot itself wait for an SBOM."""
 
     def __init__(self, releases: list[ReviewedRelease]) -> None:
         super().__init__()
         self.releases = releases
 
 
-def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
-    """Refuses a new artifact, and keeps the SBOMs of one that is above the limit.
+def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
+    """Rejects creating an artifact that exceeds the severity limit, or removing an SBOM from such an artifact.
 
-    An artifact without an SBOM can get one: to refuse that would only hide what nodes run.
+    Adding an SBOM to an existing artifact is always allowed. Rejecting it would only hide the vulnerabilities.
     """
     if change.new is None or not _has_limit(change):
         return
     domain, subject, _ = change.key
     name = resource_name(domain, subject)
     if change.old is None:
-        _check(change, [ReviewedRelease.of(domain, name, change.new)])
-    elif _sboms_of(change.old) - _sboms_of(change.new):
-        suffix = "; so its SBOM cannot be removed or replaced"
-        _check(change, [ReviewedRelease.of(domain, name, change.old)], suffix)
+        _check_releases(change, [ReviewedRelease.of(domain, name, change.new)])
+    elif _sbom_references(change.old) - _sbom_references(change.new):
+        suffix = "; the artifact's SBOM therefore cannot be removed or replaced"
+        _check_releases(change, [ReviewedRelease.of(domain, name, change.old)], suffix)
 
 
-def check_versions(change: FactChange[Any]) -> None:
-    """Rejects a version that is new in an override or a policy. Rolling back to a stable revision is always allowed."""
+def check_versions(change: RecordChange[Any]) -> None:
+    """Rejects a version added to an override or policy if it exceeds the severity limit.
+
+    Rolling back to a stable revision is always allowed.
+    """
     if change.new is None or not _has_limit(change):
         return
     supply_policy, domain = _supply_policy(change), change.key.domain
-    # Each value of a conflict may be in effect somewhere.
-    known = [each.body() for each in change.before.siblings(change.key) if change.old is not None]
+    # Any of the conflicting values may be in effect somewhere.
+    existing_specs = [
+        sibling.body() for sibling in change.before.siblings(change.key) if change.old is not None
+    ]
     if change.key.aspect == POLICY:
         history = history_before(change)
         is_undo = isinstance(change.request, rollout_pb2.ControlRolloutRequest)
-        known += (
-            r.spec for r in history.revisions if r is history.stable or (is_undo and r.is_stable)
+        existing_specs += (
+            revision.spec
+            for revision in history.revisions
+            if revision is history.stable or (is_undo and revision.is_stable)
         )
     versions = requested_versions(supply_policy, domain, change.new)
-    for each in known:
-        versions -= requested_versions(supply_policy, domain, each)
-    _check(change, resolve_releases(supply_policy, domain, versions))
+    for spec in existing_specs:
+        versions -= requested_versions(supply_policy, domain, spec)
+    _check_releases(change, resolve_releases(supply_policy, domain, versions))
 
 
-def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
-    """Rejects a new command or job that names a version."""
+def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
+    """Rejects a new command or job that specifies a version exceeding the severity limit."""
     if change.old is None and specifies_software(change.written.action) and _has_limit(change):
         supply_policy, domain = _supply_policy(change), change.key.domain
         versions = requested_versions(supply_policy, domain, change.written.action)
-        _check(change, resolve_releases(supply_policy, domain, versions))
+        _check_releases(change, resolve_releases(supply_policy, domain, versions))
 
 
-def _check(change: FactChange, releases: Iterable[ReviewedRelease], suffix: str = "") -> None:
+def _check_releases(
+    change: RecordChange, releases: Iterable[ReviewedRelease], suffix: str = ""
+) -> None:
     """Raises `ReviewNeeded`, or `SeverityLimitExceeded` with a message that ends in `suffix`."""
     unreviewed = []
     for release in releases:
@@ -91,18 +100,21 @@ def _check(change: FactChange, releases: Iterable[ReviewedRelease], suffix: str 
         raise ReviewNeeded(unreviewed)
 
 
-def _sboms_of(spec: artifact_pb2.ArtifactSpec) -> set[bytes]:
-    """Returns whole references: one with other chunks or another size may be unreadable."""
+def _sbom_references(spec: artifact_pb2.ArtifactSpec) -> set[bytes]:
+    """Returns an artifact's serialized SBOM references.
+
+    Comparing digests is not enough, because changing the chunks or size could make an SBOM unreadable.
+    """
     sboms = (select_sbom(spec, content) for content in release_contents(spec))
-    return {each.SerializeToString(deterministic=True) for each in sboms if each.digest}
+    return {sbom.SerializeToString(deterministic=True) for sbom in sboms if sbom.digest}
 
 
-def _has_limit(change: FactChange) -> bool:
+def _has_limit(change: RecordChange) -> bool:
     domain = change.key.domain
     return change.once(
         (_has_limit, domain), lambda: bool(effective_policy(change.after, domain).severity_limit)
     )
 
 
-def _supply_policy(change: FactChange) -> AdmissionPolicy:
+def _supply_policy(change: RecordChange) -> AdmissionPolicy:
     return change.once(_supply_policy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))

@@ -1,6 +1,6 @@
-"""The supply policy for writes: the checks of `rules.py` for facts that name a version. Each raises `NotVerified`.
+"""Admission checks that enforce the supply policy on records that specify a version. They raise `NotVerified`.
 
-`controller/fleet/supply/admission_policy.py` decides what is verified.
+`controller/fleet/supply/admission_policy.py` determines which software is verified.
 """
 
 from __future__ import annotations
@@ -8,13 +8,13 @@ from __future__ import annotations
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import admission_rejection_reason, specifies_software
-from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.change import RecordChange
 from federation.errors import NotVerified
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import job_pb2
 
 
-def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
+def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
     """Rejects a command or job with a version or payload that its domain does not admit. Raises `NotVerified`."""
     if change.new is not None and specifies_software(change.new.action):
         domain, apply = change.key.domain, change.new.action.apply_config
@@ -22,10 +22,10 @@ def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -
             raise NotVerified(reason, domain=domain)
 
 
-def check_versions(change: FactChange[StateDeclaration]) -> None:
+def check_versions(change: RecordChange[StateDeclaration]) -> None:
     """Rejects a new version in a policy or override that its domain does not admit. Raises `NotVerified`.
 
-    A version that is already declared may stay, and is held back where it would apply.
+    A version that is already in the spec may remain there, but is not delivered to nodes.
     """
     supply_policy, domain = _supply_policy(change), change.key.domain
     old, new = change.old, change.new
@@ -44,5 +44,5 @@ def check_versions(change: FactChange[StateDeclaration]) -> None:
             )
 
 
-def _supply_policy(change: FactChange) -> AdmissionPolicy:
+def _supply_policy(change: RecordChange) -> AdmissionPolicy:
     return change.once(AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))

@@ -1,8 +1,8 @@
-"""The rule of each kind of fact that clients write: its role, its autonomy and its checks (docs/decisions/0089).
+"""The admission rule for each record type that clients write: its required role, autonomy flags and checks.
 
-`writes.py` applies the rules to whatever a request has drafted, so they hold for every method, also for the restoration
-of a conflict's value and for a forwarded write. A kind without a rule has no conflicts, and only its own methods write
-it.
+`writes.py` applies the rules to every write that a request drafts. Because rules belong to record types and not to
+methods, conflict resolution and forwarded writes cannot bypass them. A record type without a rule has no conflicts and
+is written only by its own methods.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from controller.rpc.rules import (
     supply_checks,
 )
 from controller.rpc.rules import checks as fact_checks
-from controller.rpc.rules.change import FactChange, FactsAtMark
+from controller.rpc.rules.change import ProposalSnapshot, RecordChange
 from federation.events.aspects import (
     ARTIFACT,
     COMMAND,
@@ -60,24 +60,24 @@ from federation.rules.authority import AutonomyPermission
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 
-#: Raises a core error to refuse a change.
-Check = Callable[[FactChange], None]
+#: An admission check, which rejects a change by raising a `FederationError`.
+AdmissionCheck = Callable[[RecordChange], None]
 
 
-class FactRule(NamedTuple):
-    """The rule of one kind of fact: its option `write` in event.proto, and its checks."""
+class AdmissionRule(NamedTuple):
+    """The admission rule for one record type, built from its `write` option in event.proto and its checks."""
 
-    #: The least role in the fact's domain. Checks may ask for more.
+    #: The minimum role in the record's domain. Checks may require additional roles.
     role: Role
-    #: What a controller that is cut off needs to write it, unless `autonomy_checks` says otherwise.
+    #: The autonomy flags that a disconnected controller needs, unless `autonomy_checks` overrides them.
     permissions: Permissions
-    checks: tuple[Check, ...] = ()
-    #: The collection of the resources with which such a value is created and deleted. Empty: none.
+    checks: tuple[AdmissionCheck, ...] = ()
+    #: The resource collection whose members own records of this type, if any. A record is deleted with its resource.
     collection: str = ""
 
 
-#: The checks of the aspects that have some.
-CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
+#: The admission checks for each aspect, in the order in which they run.
+CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
     NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node, purge_checks.check_node),
     DESIRED_STATE: (
         supply_checks.check_versions,
@@ -139,33 +139,35 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
 }
 
 
-def _rule_of(aspect: Aspect) -> FactRule:
-    declared = aspect.options.write
-    names = (aspect_pb2.Permission.Name(each) for each in declared.autonomy)
+def _build_rule(aspect: Aspect) -> AdmissionRule:
+    options = aspect.options.write
+    names = (aspect_pb2.Permission.Name(permission) for permission in options.autonomy)
     permissions = tuple(AutonomyPermission[name.removeprefix("PERMISSION_")] for name in names)
-    return FactRule(Role(declared.role), permissions, CHECKS.get(aspect, ()), declared.collection)
+    return AdmissionRule(
+        Role(options.role), permissions, CHECKS.get(aspect, ()), options.collection
+    )
 
 
-#: The rules by aspect. A change of `existence` is a change of the values of its collection.
-RULES: Final[dict[Aspect, FactRule]] = {
-    aspect: _rule_of(aspect) for aspect in DECLARED if aspect.options.HasField("write")
+#: Admission rules by aspect. Creating or deleting a resource triggers the rules for all aspects of its collection.
+RULES: Final[dict[Aspect, AdmissionRule]] = {
+    aspect: _build_rule(aspect) for aspect in DECLARED if aspect.options.HasField("write")
 }
 
-_VALUES_OF: Final = {
+_ASPECTS_BY_COLLECTION: Final = {
     rule.collection: [aspect for aspect in RULES if RULES[aspect].collection == rule.collection]
     for rule in RULES.values()
 }
 
 
-def ruled_aspects(key: Key) -> list[Aspect]:
-    """Returns the aspects whose rules hold for a write of a key."""
+def aspects_to_check(key: Key) -> list[Aspect]:
+    """Returns the aspects whose rules apply to a write of `key`."""
     if key.aspect == EXISTENCE:
-        return _VALUES_OF.get(key.subject.partition("/")[0], [])
+        return _ASPECTS_BY_COLLECTION.get(key.subject.partition("/")[0], [])
     return [key.aspect] if key.aspect in RULES else []
 
 
-class RuleCheck:
-    """Applies the rules to what one request drafts in a proposal from now on."""
+class AdmissionChecker:
+    """Applies the admission rules to the writes that one request adds to a proposal."""
 
     def __init__(
         self,
@@ -185,17 +187,20 @@ class RuleCheck:
         self._computed: dict[Hashable, Any] = {}
 
     def __call__(self, context: WriteContext) -> None:
-        """Checks what was drafted since the last call that passed. Raises core errors: the drafts must be reverted."""
+        """Checks the writes drafted since the last successful call.
+
+        Raises `FederationError` on rejection, in which case the caller must revert those writes.
+        """
         proposal = context.proposal
-        before = FactsAtMark(proposal, self._checked)
-        for key in dict.fromkeys(_changed(proposal, before)):
+        before = ProposalSnapshot(proposal, self._checked)
+        for key in dict.fromkeys(_changed_keys(proposal, before)):
             rule = RULES[key.aspect]
             self._require(rule.role, key, proposal)
-            old, new = _value(before, key, rule), _value(proposal, key, rule)
+            old, new = _read_live_value(before, key, rule), _read_live_value(proposal, key, rule)
             if old is None and new is None:
                 check_autonomy(context, rule.permissions, key.domain)
                 continue
-            change = FactChange(
+            change = RecordChange(
                 key,
                 old,
                 new,
@@ -216,7 +221,7 @@ class RuleCheck:
     def _require(self, role: Role, key: Key, proposal: Proposal) -> None:
         domain = key.domain
         if key.aspect == DOMAIN_SPEC and domain not in proposal.state.authority.records:
-            # A new domain has its place in the tree only once it is committed.
+            # A new domain is not in the tree until it is committed, so authorize against its parent.
             domain = DOMAIN_SPEC.require(proposal, domain, key.subject).parent
         if (role, domain) not in self._granted:
             action = (
@@ -226,9 +231,11 @@ class RuleCheck:
             self._granted.add((role, domain))
 
 
-def _changed(proposal: Proposal, before: FactsAtMark) -> Iterator[Key]:
-    """Yields the keys whose rules hold for the drafts. A move is one change, of the placement in the old domain: what
-    it writes into the new domain is only carried there.
+def _changed_keys(proposal: Proposal, before: ProposalSnapshot) -> Iterator[Key]:
+    """Yields the drafted keys to which admission rules apply.
+
+    A move is checked once, as a placement change in the source domain. Its writes in the target domain are only copies
+    and are skipped.
     """
     arrivals = {
         (target, key.subject)
@@ -238,17 +245,17 @@ def _changed(proposal: Proposal, before: FactsAtMark) -> Iterator[Key]:
     }
     for key in before.replaced:
         if key[:2] not in arrivals:
-            for aspect in ruled_aspects(key):
+            for aspect in aspects_to_check(key):
                 yield key if aspect == key.aspect else Key(key.domain, key.subject, aspect)
 
 
-def _value(facts: Facts, key: Key, rule: FactRule) -> Any:
+def _read_live_value(facts: Facts, key: Key, rule: AdmissionRule) -> Any:
     """Returns the value of a key, or None if it has none or its resource is deleted."""
     winner = facts.winner(key)
     if winner is None:
         return None
     domain, subject, _ = key
-    # The root domain has no existence, and that of another resource may not have arrived yet.
+    # A missing existence record is not a deletion: the root domain has none, and others may not have synced yet.
     if (
         rule.collection
         and not exists(facts, domain, subject)

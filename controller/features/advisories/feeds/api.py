@@ -17,7 +17,7 @@ from controller.features.advisories.feeds.auditing import audit_fields
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_call
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.scheduling.tasks import run_uninterrupted
 from souverix.v1.advisory_feed_pb2 import (
     ImportAdvisoriesRequest,
@@ -30,7 +30,7 @@ from souverix.v1.advisory_feed_pb2 import (
 SILENCE_S: Final = 60.0
 
 
-class FeedMethods(Part):
+class FeedMethods(ServicePart):
     """The feeds of one replica. `copied` waits for the other replicas, and returns those that lack something."""
 
     def __init__(

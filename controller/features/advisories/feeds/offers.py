@@ -17,7 +17,7 @@ from controller.features.advisories.feeds.packs import write_pack
 from controller.features.advisories.feeds.states import covers
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.rpc.host import Host
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.sync.bundle.peers import get_bundle_peer
 from federation.errors import NotFound
 from souverix.internal.v1 import feeds_pb2
@@ -33,7 +33,7 @@ MAX_PACK_BYTES: Final = 2**30
 MIN_PACKS: Final = 2 * len(ECOSYSTEMS)
 
 
-class FeedOffers(Part):
+class FeedOffers(ServicePart):
     """The packs of one replica. The methods raise `PayloadError` and `OSError`."""
 
     def __init__(self, host: Host, feeds: LiveFeeds) -> None:

@@ -36,9 +36,9 @@ from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
 from controller.rpc.paging import PageBudget, paginate, parse_page
-from controller.rpc.scopes import Scope
+from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import select_nodes
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
@@ -63,7 +63,7 @@ def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions) -> Liv
     return matches
 
 
-class VulnerabilityQueries(Part):
+class VulnerabilityQueries(ServicePart):
     """Answers from the feeds and the SBOMs that one replica has."""
 
     def __init__(self, replica: Replica, sboms: LiveSboms, matches: LiveMatches) -> None:
@@ -76,7 +76,7 @@ class VulnerabilityQueries(Part):
         self, request: vulnerability_pb2.ListVulnerabilitiesRequest, caller: Caller
     ) -> vulnerability_pb2.ListVulnerabilitiesResponse:
         """Lists the vulnerabilities of the nodes in some domains."""
-        domains = Scope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request).domains()
         async with self._turn:
             return await self._list(request, await self._survey(request, domains), domains)
 
@@ -107,7 +107,7 @@ class VulnerabilityQueries(Part):
         """Finds the nodes that have a vulnerability. Raises `InvalidWrite` for a text that is no id."""
         if not _ID.fullmatch(id_ := request.vulnerability):
             raise InvalidField("vulnerability", f"{id_[:80]!r} is no id such as CVE-2021-44228")
-        page, domains = parse_page(request), Scope(self._replica, request).domains()
+        page, domains = parse_page(request), DomainScope(self._replica, request).domains()
         async with self._turn:
             survey = await self._survey(request, domains)
             found = await asyncio.to_thread(find_exposure, request, survey)

@@ -27,9 +27,9 @@ from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.paging import PageBudget, parse_page
-from controller.rpc.scopes import Scope
+from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import select_nodes
-from controller.rpc.services import Part
+from controller.rpc.services import ServicePart
 from controller.sync.content.stored_sboms import find_declared_sbom
 from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
@@ -44,7 +44,7 @@ MAX_PURLS: Final = 16
 MAX_CHANGES: Final = 1000
 
 
-class SbomQueries(Part):
+class SbomQueries(ServicePart):
     """Answers from the SBOMs that one replica has."""
 
     def __init__(self, replica: Replica, sboms: LiveSboms) -> None:
@@ -57,7 +57,7 @@ class SbomQueries(Part):
         """Finds the nodes that run a component."""
         question = read_question(request.purl, request.version_range)
         page = parse_page(request)
-        domains = Scope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request).domains()
         matches = await asyncio.to_thread(self._sboms.store.find, question)
         ranks = DocumentRanks(matches)
         selection = await select_nodes(self._replica, request, domains)

@@ -19,8 +19,8 @@ from controller.rpc.rules import (
     policy_checks,
     supply_checks,
 )
-from controller.rpc.rules.table import RULES, FactRule
-from controller.rpc.walk import Walk
+from controller.rpc.rules.table import RULES, AdmissionRule
+from controller.rpc.walk import HistoryWalk
 from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
 from tests.simulation.planted import planted
 
@@ -51,7 +51,7 @@ def _tokens_name_any_event() -> Iterator[None]:
         return past and past._replace(ref=ref)
 
     def walk(reader: Any, starts: Any, sees: Any) -> Any:
-        return Walk(reader, starts, is_always_visible)
+        return HistoryWalk(reader, starts, is_always_visible)
 
     with (
         patch.object(node_past.HistoryReader, "event", event),
@@ -106,7 +106,9 @@ FAULTS = {
         "verified software",
     ),
     "operators-restore-bindings": Fault(
-        lambda: patch.dict(RULES, role_binding=FactRule(Role.OPERATOR, (), collection="bindings")),
+        lambda: patch.dict(
+            RULES, role_binding=AdmissionRule(Role.OPERATOR, (), collection="bindings")
+        ),
         "rights have grown",
         [("restore_what_lost", _OPERATOR)],
     ),

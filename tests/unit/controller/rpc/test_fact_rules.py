@@ -14,7 +14,7 @@ from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.nodes.writes import NodeWrites
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.rpc.rules.table import RULES, ruled_aspects
+from controller.rpc.rules.table import RULES, aspects_to_check
 from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
 from federation.events.aspects import (
     AUTHORITY,
@@ -79,7 +79,7 @@ def stage(entered: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleStat
 def test_every_kind_of_fact_that_can_conflict_has_a_rule() -> None:
     contested = {aspect for aspect, rule in ASPECTS.items() if rule.contested}
     assert contested - set(RULES) == {"authority", "existence"}
-    assert ruled_aspects(Key(ZONE, NODE, EXISTENCE)) == ["node_spec", "desired_state"]
+    assert aspects_to_check(Key(ZONE, NODE, EXISTENCE)) == ["node_spec", "desired_state"]
 
 
 OF_ADMINS: dict[str, tuple[str, Any, Any]] = {

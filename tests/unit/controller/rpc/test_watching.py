@@ -8,7 +8,7 @@ import pytest
 
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
-from controller.rpc.watching import Step, Watch, settled_offset
+from controller.rpc.watching import Watch, WatchEvent, fully_applied_offset
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import Applied
@@ -53,7 +53,9 @@ def watch(controller: MemoryController, changes: Changes, log: bytes = LOG) -> W
     return Watch(controller.state, changes, Specs(controller), REQUEST, log)
 
 
-async def collect(watched: Watch[str], token: str = "", age_s: float = 0.0) -> list[Step[str]]:
+async def collect(
+    watched: Watch[str], token: str = "", age_s: float = 0.0
+) -> list[WatchEvent[str]]:
     return [step async for step in watched.steps(token, age_s)]
 
 
@@ -151,6 +153,6 @@ def test_settled_offset_stands_before_what_waits_for_a_key() -> None:
     waits_at = root.commits[-1].offset
     root.declare("region-b", "global")
 
-    assert settled_offset(root.state) == waits_at
+    assert fully_applied_offset(root.state) == waits_at
     root.receive_from(region)
-    assert settled_offset(root.state) == root.state.next_offset
+    assert fully_applied_offset(root.state) == root.state.next_offset

@@ -9,9 +9,9 @@ import pytest
 from controller.scheduling.time_slices import (
     BUSY_LOAD,
     BUSY_SHARE,
-    LONGEST_REST_S,
-    SHARE,
-    Calls,
+    IDLE_SHARE,
+    MAX_PAUSE_S,
+    RpcCounter,
     TimeSlices,
 )
 
@@ -51,13 +51,13 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
     return made
 
 
-IDLE_PAUSE_S = 0.004 * (1 / SHARE - 1)
+IDLE_PAUSE_S = 0.004 * (1 / IDLE_SHARE - 1)
 BUSY_PAUSE_S = 0.004 * (1 / BUSY_SHARE - 1)
 
 
 async def test_a_slice_that_stalled_does_not_stop_its_work_for_long(loop: Loop) -> None:
-    await TimeSlices(Calls()).rest(30.0)
-    assert loop.pauses == [LONGEST_REST_S]
+    await TimeSlices(RpcCounter()).rest(30.0)
+    assert loop.pauses == [MAX_PAUSE_S]
 
 
 async def test_slices_keep_to_their_share_where_the_loop_has_time(loop: Loop) -> None:
@@ -81,7 +81,7 @@ async def test_work_gives_way_while_the_loop_is_busy_and_no_longer(loop: Loop) -
 async def test_work_gives_way_to_calls_that_follow_one_another_though_each_takes_little(
     loop: Loop,
 ) -> None:
-    calls = Calls()
+    calls = RpcCounter()
     pace = TimeSlices(calls)
     calls.count += 1
     await pace.rest(0.004)

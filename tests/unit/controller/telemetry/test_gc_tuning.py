@@ -14,7 +14,7 @@ from controller.telemetry import gc_tuning
 @pytest.fixture(autouse=True)
 def _thresholds() -> Iterator[None]:
     before = gc.get_threshold()
-    gc_tuning.begin()
+    gc_tuning.set_normal_thresholds()
     yield
     gc.set_threshold(*before)
 
@@ -24,11 +24,11 @@ async def test_looks_are_rarer_while_large_commits_follow_one_another(
 ) -> None:
     looks = gc_tuning.GcTuner()
     looks.committed(gc_tuning.BULK_COMMIT_BYTES - 1)
-    assert gc.get_threshold() == gc_tuning.IN_SERVICE
+    assert gc.get_threshold() == gc_tuning.NORMAL_THRESHOLDS
     for lasts_s in (60, 60, 0.01):
-        monkeypatch.setattr(gc_tuning, "BULK_LASTS_S", lasts_s)
+        monkeypatch.setattr(gc_tuning, "BULK_DURATION_S", lasts_s)
         looks.committed(gc_tuning.BULK_COMMIT_BYTES)
-        assert gc.get_threshold() == gc_tuning.IN_BULK
+        assert gc.get_threshold() == gc_tuning.BULK_THRESHOLDS
     async with asyncio.timeout(60):
-        while gc.get_threshold() != gc_tuning.IN_SERVICE:  # noqa: ASYNC110 nothing tells of it
+        while gc.get_threshold() != gc_tuning.NORMAL_THRESHOLDS:  # noqa: ASYNC110 nothing tells of it
             await asyncio.sleep(0.01)

@@ -86,7 +86,7 @@ def test_a_caller_who_hangs_up_on_an_answer_is_no_fault(logger: logging.Logger) 
         def emit(self, record: logging.LogRecord) -> None:
             heard.append(record)
 
-    logger.addFilter(logs.is_fault)
+    logger.addFilter(logs.should_log)
     logger.addHandler(Listener())
     for error in (cygrpc.ExecuteBatchError("the call is over"), RuntimeError("ours")):
         try:
