@@ -118,7 +118,7 @@ def test_a_command_to_an_offline_node_is_cancelled(fleet: Fleet) -> None:
     command = ctl("command ping absent -o json").json["command"]["id"]
     assert "1/1" not in ctl("get commands --open").out
     waited = ctl("command ping absent --wait --wait-timeout 1s", code=ExitCode.TIMEOUT)
-    assert "it continues" in waited.err
+    assert "is still in progress" in waited.err
 
     assert "cancel" in ctl(f"command cancel {command} --reason 'not needed'").out
 

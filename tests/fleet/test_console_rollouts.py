@@ -123,7 +123,7 @@ def test_an_undo_shows_its_plan_and_warns_if_files_own_the_policy(fleet: Fleet) 
 
     assert "node to update" in form
     assert "<ins><code>1</code></ins>" in form
-    assert "files of voice own this policy" in form
+    assert "managed by files owned by voice" in form
 
 
 def test_a_strategy_is_removed(fleet: Fleet) -> None:

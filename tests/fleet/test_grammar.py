@@ -297,5 +297,5 @@ def test_lifting_an_approval_that_a_parent_requires_warns(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     ctl("create domain strict --parent global --requires-approval")
     ctl("create domain lax --parent strict")
-    assert "strict above it requires" in ctl("set domain lax --no-requires-approval").err
+    assert "its ancestor strict requires" in ctl("set domain lax --no-requires-approval").err
     assert "approval" not in ctl("set domain strict --no-requires-approval").err

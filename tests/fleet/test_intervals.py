@@ -31,7 +31,7 @@ def test_a_node_renews_before_a_long_pause_and_announces_its_return(fleet: Fleet
     assert timedelta(hours=15) < return_time - datetime.now(UTC) < timedelta(hours=17)
     assert " in 1" in root.ctl("get nodes --domain zone").out
 
-    assert "will expire unsent" in root.ctl("command ping buoy --ttl 1h").err
+    assert "will expire before it reaches" in root.ctl("command ping buoy --ttl 1h").err
     command = root.ctl("command ping buoy -o json").json["command"]
     assert datetime.fromisoformat(command["expireTime"]) > return_time
     waited = root.ctl(

@@ -83,7 +83,10 @@ def test_a_user_token_does_not_replace_credentials_of_another_federation(fleet: 
     identity = (credentials / "identity.pem").read_bytes()
     join = ("auth", "join", fleet.root.create_token("--user", ADMIN))
 
-    assert "has other credentials" in fleet.ctl("--context", "staging", *join, code=2).err
+    assert (
+        "already exists with different credentials"
+        in fleet.ctl("--context", "staging", *join, code=2).err
+    )
 
     assert (credentials / "identity.pem").read_bytes() == identity
     fleet.ctl("--context", ADMIN, *join)

@@ -22,7 +22,7 @@ def test_an_offline_node_follows_a_move_but_a_revoked_node_does_not(fleet: Fleet
 
     ctl(*MOVE, "--dry-run")
     assert "zone is below region-b now" in ctl(*MOVE).out
-    assert "1 node to follow: offline" in ctl("get move zone").out
+    assert "1 node to migrate: offline" in ctl("get move zone").out
 
     offline.start()
     ctl(*MOVE, "--wait-for-nodes", "--wait-timeout", "2m")

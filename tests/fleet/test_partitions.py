@@ -173,7 +173,7 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
 
     for controller in (root, zone):
         report = controller.ctl("describe outage zone").out
-        downstream, _, upstream = report.partition("global-control and above")
+        downstream, _, upstream = report.partition("global-control and upstream")
         assert "incomplete" not in report
         assert "target_version: (none) -> 2.0" in downstream
         assert "why: odd traffic" in downstream

@@ -103,7 +103,7 @@ def test_diff_plans_the_revert_of_a_manual_change(
     repository: Repository, nodes: list[Host]
 ) -> None:
     changed = repository.ctl("set policy global/sip --config app:expires=300")
-    assert "the files of voice own this policy" in changed.err
+    assert "this policy is managed by files owned by voice" in changed.err
     assert "COMPLETED" in repository.ctl("rollout status global/sip --watch").out
     assert expiries(nodes) == [300, 300]
 
@@ -115,7 +115,10 @@ def test_diff_plans_the_revert_of_a_manual_change(
         "      wave 2: 1 node",
     ]
     assert "plan: updates 2 nodes" in repository.ctl("rollout undo global/sip --dry-run").out
-    assert "the files of voice own this policy" in repository.ctl("rollout undo global/sip").err
+    assert (
+        "this policy is managed by files owned by voice"
+        in repository.ctl("rollout undo global/sip").err
+    )
     repository.await_completion()
     assert expiries(nodes) == [600, 600]
     assert repository.diff(ExitCode.OK) == ""

@@ -152,7 +152,7 @@ def test_a_replaced_key_is_not_used_again_when_the_reason_is_forgotten(fleet: Fl
     root.restore(backup)
     sibling.restart()
     fleet.advance(seconds=3)
-    assert "the log lacks 1 exclusion" in root.confirm_membership().err
+    assert "the event log is missing 1 exclusion" in root.confirm_membership().err
     fleet.advance(seconds=3)
 
     assert members(root)["stolen"] == "TRUSTED", "only the region knows better"
@@ -270,7 +270,7 @@ def test_the_preview_warns_of_children_that_have_not_returned_their_decisions(fl
     fleet.advance(seconds=5)
     region.stop()
     assert members(root)["stolen"] == "RETIRED"
-    assert "no completed sync" not in root.confirm_membership().err
+    assert "have not completed a sync" not in root.confirm_membership().err
 
 
 def test_the_start_and_end_of_the_mode_are_logged(

@@ -169,7 +169,7 @@ def test_retiring_a_zone_flags_the_secrets_that_it_could_read(
         return [secret["field"] for secret in secrets if secret.get("keyReplaced")]
 
     warning = root.ctl("federation retire sibling --reason closed --force --yes").err
-    assert "may still read the secret app:token of domains/global/policies/base" in warning
+    assert "may still be able to read secret app:token in domains/global/policies/base" in warning
     assert "password" not in warning
     assert exposed() == ["app:token"]
 

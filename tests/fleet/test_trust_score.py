@@ -54,7 +54,9 @@ def test_changed_hardware_lowers_the_score_until_it_is_accepted(fleet: Fleet, no
     assert_trust(root, 0.25, "HARDWARE_MISMATCH")
     assert [item.resource for item in root.attention("HARDWARE_MISMATCH")] == ["nodes/edge-1"]
 
-    [accept] = re.findall("to accept it: souverixctl (.*)", root.ctl("describe node edge-1").out)
+    [accept] = re.findall(
+        "to accept the change: souverixctl (.*)", root.ctl("describe node edge-1").out
+    )
     root.ctl(accept)
     fleet.advance(seconds=5)
     assert_trust(root, 1)

@@ -56,7 +56,7 @@ def test_a_flooding_zone_is_throttled_but_its_policies_still_arrive(fleet: Fleet
     assert wait.data == LIMITED_DATA_REPORTS
     assert "100000 bytes" in wait.reason
     assert wait.HasField("until_time")
-    assert "waits until" in root.ctl("get peers").out
+    assert "throttled until" in root.ctl("get peers").out
     [item] = root.ctl("get attention --kind child-limit -o json").json["items"]
     assert "zone" in item["title"]
 

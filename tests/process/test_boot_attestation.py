@@ -67,9 +67,9 @@ def test_a_signed_kernel_is_verified_through_a_relay_and_a_changed_log_is_report
                 "create", "attestation", NODE, "--wait", "--wait-timeout", "3m", code=code
             ).out
 
-        proved, _, said = attest(0).partition("Said by the node's software")
-        assert "Proved by the node's TPM:" in proved
-        assert f"as stated by domains/{ROOT}/artifacts/linux-1" in proved
+        proved, _, said = attest(0).partition("Self-reported by the node's software")
+        assert "Attested by the node's TPM:" in proved
+        assert f"declared by domains/{ROOT}/artifacts/linux-1" in proved
         assert "agent.program" in said
 
         good = log.read_bytes()

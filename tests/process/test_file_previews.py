@@ -71,7 +71,7 @@ def test_the_node_writes_what_was_shown_and_follows_its_labels(site: Site, tmp_p
     ctl("command", "apply-desired", "one", "--wait")
     assert ctl("get", "files", "one").out == f"==> web/web.conf <==\n{written.read_text()}"
     assert "-lyon:80\n+lyon:81\n" in preview({"port": 81}, 9)
-    assert "its templates are unknown" in preview({"port": 80}, 0, version="9")
+    assert "cannot preview the templates" in preview({"port": 80}, 0, version="9")
     site.await_nodes("drift.state = IN_SPEC", *site.nodes)
 
     ctl("label", "node", "one", "site=oslo")

@@ -89,7 +89,7 @@ def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(
         site.await_nodes("phase = DEGRADED version = 2.0 compliance_score = 0.5", present)
         lines = ctl("describe", "node", present.id).out.splitlines()
         assert any(line.startswith("policy") and "differs" in line for line in lines)
-        assert "waits for it: 1 version update, 1 policy update" in lines
+        assert "pending: 1 version update, 1 policy update" in lines
 
         ctl("create", "domain", "pair", "--parent", TOP.domain, "--kind", "cluster")
         for node in site.nodes:

@@ -30,6 +30,6 @@ async def test_a_node_that_grants_all_and_takes_nothing_does_not_fill_the_caller
         return b"x" if reads < 1000 else b""
 
     client: Any = SimpleNamespace(stream=stream)
-    with pytest.raises(ClientError, match="before its last byte"):
+    with pytest.raises(ClientError, match="before all data was transferred"):
         await Tunnel(client, ForwardPortRequest()).run(Local(read, asyncio.Queue[bytes]().put))
     assert 0 < reads <= MAX_WAITING_FRAMES

@@ -86,7 +86,7 @@ def test_images_of_cosign_2_and_3_are_verified_with_their_sboms_and_share_layers
             assert [each["digest"] for each in content["payloads"]] == [
                 each.digest for each in expected.blobs
             ]
-        assert f"the controller had {had}" in printed.err
+        assert f"; {had} already present" in printed.err
     again = top("create", "image", "--domain", "global", image.reference)
     assert "0 payloads uploaded" in again.err
     assert "is up to date" in again.out
@@ -108,7 +108,7 @@ def test_a_moved_tag_changes_nothing_and_is_not_signed(
     assert f"moved 1.0 is {signed} for ever" in top(*IMPORT, tagged, code=ExitCode.USAGE).err
     assert top(*IMPORT, f"{tagged}@{signed}").json["artifact"]["spec"]["digest"] == signed
     printed = top(*IMPORT, tagged, "--component-version", "1.1")
-    assert "no signature" in printed.err
+    assert "no cosign signature" in printed.err
     assert printed.json["artifact"]["verdict"]["state"] == "VERIFICATION_STATE_UNSIGNED"
 
 
@@ -178,7 +178,7 @@ def test_sboms_that_no_trusted_signer_has_attested_displace_nothing(
 
     printed = top(*IMPORT, reference, "--component-version", "1")
 
-    assert printed.err.count("left out: no signer") == 2
+    assert printed.err.count("not attested by a signer") == 2
     assert proved(printed.json["artifact"]) == {"SBOM"}
     assert "sbom" not in printed.json["artifact"]["spec"]["platforms"][0]
 

@@ -56,11 +56,11 @@ def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("files", "has_agent", "registers", "told"),
     [
-        (["/gateway"], False, [], "'/gateway' is not PATH=FILE"),
-        (["gateway=x"], False, [], "'gateway=x' is not PATH=FILE"),
+        (["/gateway"], False, [], "'/gateway': expected PATH=FILE"),
+        (["gateway=x"], False, [], "'gateway=x': expected PATH=FILE"),
         (["/gateway=missing"], False, [], "missing cannot be read"),
-        ([], True, [], "does not contain the packages of an agent"),
-        ([], False, ["kernel"], "'kernel' is not REGISTER=DIGEST"),
+        ([], True, [], "does not contain the agent's Python packages"),
+        ([], False, ["kernel"], "'kernel': expected REGISTER=DIGEST"),
     ],
 )
 def test_what_cannot_be_expected_is_refused(

@@ -90,8 +90,8 @@ async def test_marks_and_doubts_are_shown(serve: Serve, controller: ScriptedCont
         attention_pb2.ListAttentionItemsResponse(items=[marked]),
     )
     ran = await ctl("get", "attention", "--server", await serve(controller))
-    assert "ACKNOWLEDGED by user:alice (as last known)" in ran.out
-    assert "has not checked everything yet" in ran.err
+    assert "ACKNOWLEDGED by user:alice (may be stale)" in ran.out
+    assert "has not finished evaluating the fleet" in ran.err
 
 
 async def test_an_item_is_shown_in_full(serve: Serve, controller: ScriptedController) -> None:

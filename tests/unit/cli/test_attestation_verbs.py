@@ -147,7 +147,7 @@ async def test_a_register_that_no_agent_measures_is_refused_with_those_that_exis
     ran = await ctl("set", "attestation-policy", "z", *given, "--server", "127.0.0.1:1")
     assert ran.exit_code == ExitCode.USAGE
     assert "register 'agent'" in ran.err
-    assert "name one of agent.program, agent.runtime, boot.id," in ran.err
+    assert "use one of: agent.program, agent.runtime, boot.id," in ran.err
 
 
 def test_the_registers_are_those_of_agents(tmp_path: Path) -> None:

@@ -102,7 +102,7 @@ async def test_one_certificate_goes_by_its_fingerprint_or_number(
     [
         ({"fingerprint": "ab" * 32}, "node:edge-7", "pki revoke node:edge-7 --domain zone"),
         ({"fingerprint": "ab" * 32}, "", "pki revoke KIND:NAME --domain zone"),
-        ({"serial_number": "1f"}, "", "certificates that were renewed from it stay valid"),
+        ({"serial_number": "1f"}, "", "renewals of this certificate stay valid"),
         ({"fingerprint": "ab" * 32}, "user:alice", ""),
         ({"identity": identity("node:edge-7")}, "", ""),
     ],
@@ -124,7 +124,7 @@ async def test_what_may_be_good_still_is_said_with_the_next_step(
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     assert said in ran.err
-    assert bool(said) == ("renewed from it" in ran.err)
+    assert bool(said) == ("renewals of this certificate" in ran.err)
 
 
 @pytest.mark.parametrize(

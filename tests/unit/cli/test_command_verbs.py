@@ -111,7 +111,7 @@ async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ran.out.splitlines()[-1].split() == ["a1", "228", "2", "9", "1", "0"]
-    assert "would go to 240 nodes; nothing was sent" in ran.err
+    assert "would be sent to 240 nodes; nothing was sent" in ran.err
     (sent,) = controller.requests(command_pb2.IssueCommandRequest)
     assert (sent.targets.filter, sent.validate_only) == ("version < 2.0", True)
 

@@ -17,5 +17,5 @@ def test_the_warning_names_a_ttl_that_is_over_at_once() -> None:
     wait.delivery_time.FromMilliseconds(now_ms + 600_000)
     print_delivery_delays(session, command)
     (warning,) = session.output.warn.call_args.args
-    assert "it lives for 1s, until 20" in warning
+    assert "TTL is 1s (expires at 20" in warning
     assert warning.endswith("with --ttl 15m")

@@ -38,14 +38,14 @@ async def test_who_runs_says_of_how_many_it_cannot_be_told_and_why(
     address = await serve(controller)
     plain = await ctl("get", "affected-nodes", LOG4J, "[2.0,2.17.1)", "--server", address)
     assert "0 of 4 nodes affected, 1 not" in plain.out
-    assert "unknown: 3 with an SBOM that does not cover this kind of package" in plain.out
-    assert "--unknown lists" in plain.err
+    assert "unknown: 3 with an SBOM that does not cover this package type" in plain.out
+    assert "use --unknown to list" in plain.err
     named = await ctl(
         "get", "affected-nodes", LOG4J, "[2.0,2.17.1)", "--unknown", "--server", address
     )
     assert "n1" in named.out
     assert "UNKNOWN_NOT_COVERED" in named.out
-    assert "--unknown lists" not in named.err
+    assert "use --unknown to list" not in named.err
     first, second = controller.requests(artifact_pb2.FindAffectedNodesRequest)
     assert (first.version_range, second.include_unknown) == ("[2.0,2.17.1)", True)
 
@@ -63,8 +63,8 @@ async def test_who_runs_names_the_component_that_has_the_package(
     controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
     ran = await ctl("get", "affected-nodes", "log4j-core", "--server", await serve(controller))
     assert f"AFFECTED web {LOG4J}@2.14.1" in " ".join(ran.out.split())
-    assert "unknown: 2 without an SBOM, 1 with a component that is not measured" in ran.out
-    assert "a package URL can also tell" in ran.err
+    assert "unknown: 2 without an SBOM, 1 with an unmeasured component" in ran.out
+    assert "use a package URL to also identify" in ran.err
 
 
 async def test_the_lineage_shows_host_and_releases_and_what_it_lacks(

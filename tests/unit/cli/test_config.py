@@ -100,7 +100,7 @@ async def test_set_context_keeps_the_other_fields() -> None:
 
 @pytest.mark.usefixtures("file")
 async def test_deleting_the_default_leaves_none() -> None:
-    assert "was the default" in (await ctl("config", "delete-context", "global")).err
+    assert "deleted the default context" in (await ctl("config", "delete-context", "global")).err
     assert (await ctl("config", "current-context")).exit_code == ExitCode.USAGE
     assert await completions("config use-context", "") == ["region-a"]
     assert await completions("get nodes --context", "re") == ["region-a"]

@@ -83,7 +83,7 @@ async def test_a_file_is_encrypted_once_and_keeps_its_comments(
 @pytest.mark.parametrize(
     ("spec", "cause"),
     [
-        ("components: {app: {configuration: {a: &x !secret b, c: *x}}}", "is an alias"),
+        ("components: {app: {configuration: {a: &x !secret b, c: *x}}}", "is a YAML alias"),
         ("version: !secret b", "is in no configuration"),
     ],
 )

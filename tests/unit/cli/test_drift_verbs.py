@@ -151,9 +151,9 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
     assert rows["components.app.configuration.rate_limit.max_cps"][:2] == ["2000", "1500"]
     assert rows["components.app.configuration.stir.mode"][:2] == ["hard", "-"]
     assert rows["measured.gateway.peers"][:5] == ["at", "least", "2", "1", "HIGH"]
-    assert "limit of policy a1/peering" in ran.out
+    assert "limit set by policy a1/peering" in ran.out
     assert "declared 1h ago" in ran.out
-    assert "compliance with the rules of its policies: 95%, 1 violation" in ran.err
+    assert "policy compliance: 95%, 1 violation" in ran.err
     assert "waived until 2027-01-15T08:00:00Z by user:alice: debugging" in ran.out
     assert "missing_security_patch" in ran.out
     assert "UNKNOWN" in ran.out

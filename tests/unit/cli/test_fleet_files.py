@@ -55,7 +55,7 @@ async def test_a_policy_document_replaces_the_whole_spec(
     fleet = written(tmp_path, declared("base", **spec))
     ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
     assert sorted(ran.out.splitlines()) == [
-        "    plan: changes no node",
+        "    plan: changes no nodes",
         "    spec.components.app.configuration.tls: 1 → true",
         "    spec.priority: 5 → none",
         "    spec.strategy: none → {}",
@@ -137,7 +137,7 @@ async def test_a_refused_resource_does_not_stop_the_others(
     assert [each.policy.etag for each in sent] == ["etag of p1", "etag of p2"]
     assert "1 change made" in ran.err
     assert "not made: change policy a1/p1\nerror: ABORTED: changed meanwhile" in ran.err
-    assert "1 of 2 changes could not be made" in ran.err
+    assert "1 of 2 changes could not be applied" in ran.err
 
 
 async def test_a_change_with_an_unknown_outcome_is_not_reported_as_not_made(
@@ -148,7 +148,7 @@ async def test_a_change_with_an_unknown_outcome_is_not_reported_as_not_made(
     fleet = written(tmp_path, declared("p1", version="v1"))
     ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
     assert "outcome unknown: change policy a1/p1" in ran.err
-    assert "1 of 1 change may not have been made" in ran.err
+    assert "1 of 1 change may not have been applied" in ran.err
 
 
 async def test_domains_are_created_below_their_parents_and_before_their_resources(
@@ -199,7 +199,7 @@ async def test_resources_of_another_owner_are_changed_only_on_request(
     fleet = written(tmp_path, declared(version="v1", labels={"a": "b"}), {"owner": "edge"})
     refused = await ctl("apply", "-f", fleet, "--server", address)
     assert refused.exit_code == ExitCode.FAILED
-    assert "fleet.yaml, document 1: it belongs to core" in refused.err
+    assert "fleet.yaml, document 1: the resource is owned by core" in refused.err
     assert not controller.requests(policy_pb2.UpdatePolicyRequest)
     taken = await ctl("apply", "-f", fleet, "--take-over", "--server", address)
     assert taken.exit_code == ExitCode.OK, taken.err
@@ -213,7 +213,7 @@ async def test_files_without_an_owner_prune_nothing(
     address = await serve(controller)
     ran = await ctl("apply", "--prune", "-f", written(tmp_path, declared()), "--server", address)
     assert ran.exit_code == ExitCode.USAGE
-    assert "name no owner" in ran.err
+    assert "requires the files to declare an owner" in ran.err
 
 
 async def test_a_node_in_another_domain_is_not_moved(
@@ -267,18 +267,24 @@ async def test_on_a_terminal_it_asks_before_the_first_change(
             "document 1: policy: spec.versoin is not a field",
         ),
         ("owner: a\n---\nnode: {name: a/b/c}", "document 2: node.name: 'a/b/c' is"),
-        ("policies: []", "document 1: the document has the fields policies"),
+        (
+            "policies: []",
+            "document 1: the document does not declare exactly one resource .*keys: policies",
+        ),
         ("- 1", "document 1: it is not a mapping"),
-        ("owner: [a]", "document 1: owner is no name"),
-        ("owner: a\n---\nowner: b", r"several owners: a \(.*document 1\), b \(.*document 2\)"),
-        ("node: {name: n1}\n---\nnode: {name: nodes/n1}", "document 2: nodes/n1 is also in .*1"),
+        ("owner: [a]", "document 1: owner must be a non-empty string"),
+        ("owner: a\n---\nowner: b", r"multiple owners: a \(.*document 1\), b \(.*document 2\)"),
+        (
+            "node: {name: n1}\n---\nnode: {name: nodes/n1}",
+            "document 2: nodes/n1 is already declared in .*1",
+        ),
         (
             "node: {name: n1, desiredState: {configuration: {key: !secret x}}}",
-            "document 1: node.desiredState.configuration.key is a secret in clear text",
+            "document 1: node.desiredState.configuration.key is a plaintext secret",
         ),
         (
             "domain: {name: a, spec: {parent: b}}\n---\ndomain: {name: b, spec: {parent: a}}",
-            "below each other: domains/[ab] .* domains/[ab] ",
+            "contains a cycle: domains/[ab] .* domains/[ab] ",
         ),
         ("owner: a", "contains no resources"),
     ],

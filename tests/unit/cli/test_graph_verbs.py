@@ -110,7 +110,7 @@ async def test_pages_are_joined_up_to_the_limit(
     shown = json.loads(ran.out)
     assert [v["name"] for v in shown["vertices"]] == ["domains/a1", "nodes/n1", "nodes/n2"]
     assert len(shown["edges"]) == 3
-    assert "the result is incomplete" in ran.err
+    assert "the result is truncated" in ran.err
     assert controller.requests(graph_pb2.GetGraphRequest)[1].page_token == "t1"
 
 

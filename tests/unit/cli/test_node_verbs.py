@@ -131,7 +131,7 @@ async def test_beside_a_cut_current_nodes_are_shown_without_what_rests_on_polici
     ran = await ctl("get", "nodes", "--current", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     assert "n1" in ran.out
-    assert "without DESIRED and DRIFT: policies of global count" in ran.err
+    assert "DESIRED and DRIFT are omitted: policies of global count" in ran.err
     masks = [
         set(request.read_mask.paths) for request in controller.requests(node_pb2.ListNodesRequest)
     ]

@@ -133,7 +133,7 @@ READING = audit_pb2.VerifyAuditResponse(
         ([READING, verdict(intact=True), summary(streams=1, events=7)], 0, "0 faulty"),
         ([verdict(error="hash at 3"), summary(streams=1, corrupt_streams=1)], 8, "hash at 3"),
         ([verdict(error="hash at 3"), summary(streams=1)], 8, "hash at 3"),
-        ([READING, verdict(intact=True)], 8, "without a summary"),
+        ([READING, verdict(intact=True)], 8, "without sending a summary"),
         ([summary()], 1, "nothing was verified"),
     ],
 )
@@ -252,7 +252,7 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
         "3.75h behind, 120 events (113 messages, 7 config)",
         "store 50.0 MiB used of 200.0 MiB (quota 2.0 GiB) from commit 90000",
         "archive 30.0 MiB in 31 files before commit 120000",
-        "4% of the limit of 2 GiB",
+        "4% of the 2 GiB limit",
         "history: reports 30d, state 400d",
         "history of a1: on hold",
         "history of al (not in the tree below): on hold",

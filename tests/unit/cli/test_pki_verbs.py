@@ -38,7 +38,7 @@ async def test_from_the_root_to_a_controller(at: Path) -> None:
     leaf = json.loads(ran.out)["certificates"][0]
     name = "region-a.global.fleet.example"
     assert leaf["serves"] == [name, f"_nodes.{name}", "127.0.0.1"]
-    assert "valid now" in ran.err
+    assert "is valid and chains" in ran.err
 
 
 async def test_a_key_need_not_travel(at: Path) -> None:
@@ -58,7 +58,7 @@ async def test_a_key_need_not_travel(at: Path) -> None:
     )
     files = TrustFiles(at / "gw/chain.pem", at / "gw/key.pem", at / "gw/roots.pem")
     assert files.read().path == ("global", "region-a", "edge-zone-a1")
-    assert "valid now" in (await pki("inspect", "gw")).err
+    assert "is valid and chains" in (await pki("inspect", "gw")).err
 
 
 async def test_nothing_is_overwritten_unless_told(at: Path) -> None:
@@ -73,7 +73,7 @@ async def test_nothing_is_overwritten_unless_told(at: Path) -> None:
     ):
         ran = await ctl("pki", *arguments)
         assert ran.exit_code == ExitCode.CONFLICT
-        assert "not overwritten" in ran.err
+        assert "will not be overwritten" in ran.err
     assert (at / "alice/identity.pem").read_bytes() == before
     await pki(*issue, "--replace")
     assert (at / "alice/identity.pem").read_bytes() != before
@@ -92,7 +92,7 @@ async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_ne
     for _ in range(2):
         await pki(*issue)
         assert (at / "alice/roots.pem").read_bytes() == old + new
-    assert "valid now" in (await pki("inspect", "alice")).err
+    assert "is valid and chains" in (await pki("inspect", "alice")).err
     # A newcomer trusts what its authority's directory does.
     (at / "ca-region-a/roots.pem").write_bytes(new + old)
     await pki("issue", "user", "bob", "--ca-dir", "ca-region-a", "--out", "bob")
@@ -161,4 +161,4 @@ async def test_a_chain_that_is_not_good_ends_with_its_own_code(at: Path) -> None
     assert ran.exit_code == ExitCode.NOT_INTACT
     (at / "alice/roots.pem").unlink()
     ran = await pki("inspect", "alice")
-    assert "nothing was verified" in ran.err
+    assert "the chain was not verified" in ran.err

@@ -62,7 +62,7 @@ async def test_the_default_month_is_named(serve: Serve, controller: ScriptedCont
     controller.on(availability_pb2.ReportAvailabilityRequest, [summary()])
     ran = await ctl("get", "availability", "--server", await serve(controller))
     (request,) = controller.requests(availability_pb2.ReportAvailabilityRequest)
-    assert f"this is {request.start_time.ToDatetime():%Y-%m}," in ran.err
+    assert f"showing {request.start_time.ToDatetime():%Y-%m}," in ran.err
 
 
 async def test_a_report_that_breaks_off_leaves_no_file(

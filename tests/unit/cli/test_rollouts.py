@@ -183,7 +183,7 @@ async def test_a_plan_names_vulnerabilities_and_the_age_of_the_feeds(
     change.fixed.worst.add(id="CVE-2026-1", severity="VULNERABILITY_SEVERITY_HIGH")
     controller.on(policy_pb2.PreviewPolicyRequest, plan)
     ran = await ctl("create", "policy", "a/r", "--dry-run", "--server", await serve(controller))
-    assert "web from 1 to 2 on 3 nodes, by advisories up to 2026-01-02:" in ran.out
+    assert "web from 1 to 2 on 3 nodes, based on advisories up to 2026-01-02:" in ran.out
     assert "fixes CVE-2026-1 (high) and 3 more" in ran.out
 
 

@@ -143,7 +143,7 @@ async def test_a_controllers_chain_is_shown_and_written(
     assert "current" in second
     assert read_chain(content("out.bin")) == chain
     ran = await ctl("pki", "root", "chain", "--out", "none.bin", "--server", address)
-    assert "no rotation of the root" in ran.err
+    assert "no record of a root key rotation" in ran.err
     assert not is_there("none.bin")
 
 

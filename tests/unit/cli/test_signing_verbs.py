@@ -66,11 +66,11 @@ async def test_a_statement_names_the_list_of_the_platforms(here: Path, kind: str
 @pytest.mark.parametrize(
     ("words", "cause"),
     [
-        ((), "the content is missing"),
-        (("--digest", "sha256:1"), "is no digest"),
+        ((), "exactly one of --payload, --platform and --digest"),
+        (("--digest", "sha256:1"), "invalid digest"),
         (("--platform", "arm64"), "ARCH[/MODEL]=FILE"),
-        (("--digest", DIGEST, "--rollback-from", "7"), "is not above the counter"),
-        (("--digest", DIGEST), "is no private key"),
+        (("--digest", DIGEST, "--rollback-from", "7"), "must be greater than --counter"),
+        (("--digest", DIGEST), "is not a PEM private key"),
     ],
 )
 async def test_bad_input_signs_nothing(here: Path, words: tuple[str, ...], cause: str) -> None:
@@ -94,8 +94,8 @@ async def test_each_owner_signs_a_succession_once(here: Path) -> None:
     assert "not the key of a signer with signs_pins" in (await sign(vendor)).err
     for _ in range(2):
         assert "signed by alice: it needs 1 more signature" in (await sign(alice)).err
-    assert "holds other pins" in (await sign(bob, "other")).err
+    assert "contains pins that differ" in (await sign(bob, "other")).err
     for signer in (bob, alice, carol):
-        assert "signed by alice, bob: it is complete" in (await sign(signer)).err
+        assert "signed by alice, bob: ready to publish" in (await sign(signer)).err
     last, _ = follow(read_pins((here / "1").read_bytes()), [(here / "out").read_bytes()])
     assert last.generation == 2

@@ -34,7 +34,7 @@ async def test_an_empty_list_says_what_was_not_checked(
     controller.on(api.ListNodeVulnerabilitiesRequest, reply)
     ran = await ctl("get", "vulnerabilities", "--node", "n1", "--server", await serve(controller))
     assert "unknown for 1 of 1 node: no feed for Go" in ran.out
-    assert "feeds: PyPI (single records only), npm (30d old: too old)" in ran.out
+    assert "feeds: PyPI (individual records only), npm (30d old, stale)" in ran.out
 
 
 async def test_a_domain_without_nodes_does_not_look_clean(
@@ -42,7 +42,7 @@ async def test_a_domain_without_nodes_does_not_look_clean(
 ) -> None:
     controller.on(api.ListVulnerabilitiesRequest, api.ListVulnerabilitiesResponse())
     ran = await ctl("get", "vulnerabilities", "--domain", "d", "--server", await serve(controller))
-    assert "no node was checked" in ran.out
+    assert "no nodes were checked" in ran.out
 
 
 async def test_an_id_that_no_feed_has_is_unknown(
@@ -51,7 +51,7 @@ async def test_an_id_that_no_feed_has_is_unknown(
     counts = artifact_pb2.ExposureCounts(nodes=2, unknown_no_feed=2)
     controller.on(api.FindVulnerableNodesRequest, api.FindVulnerableNodesResponse(counts=counts))
     ran = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
-    assert "0 of 2 nodes affected, 0 not; unknown: 2 for lack of a feed" in ran.out
+    assert "0 of 2 nodes affected, 0 unaffected; unknown: 2 not covered by any feed" in ran.out
     assert "create advisories" in ran.err
 
 
@@ -64,7 +64,7 @@ async def test_an_exemption_for_an_id_that_no_feed_has_gets_a_warning(
     )
     line = f"create exemption d/e --vulnerability {CVE} --reason unused --duration 1d"
     ran = await ctl(*line.split(), "--server", await serve(controller))
-    assert f"no feed of this controller has {CVE}" in ran.err
+    assert f"{CVE} is not in any feed on this controller" in ran.err
 
 
 async def test_what_each_page_repeats_is_told_once(
@@ -88,7 +88,7 @@ async def test_what_each_page_repeats_is_told_once(
         ("get vulnerabilities --node n1 --artifact d/a", "cannot be combined"),
         ("get vulnerabilities --artifact d/a -l site=quay", "cannot be combined"),
         (f"get affected-nodes {CVE} <2", "remove RANGE"),
-        ("get affected-nodes openssl --suppressed", "remove --suppressed"),
+        ("get affected-nodes openssl --suppressed", "--suppressed applies only to vulnerabilities"),
         ("who-runs openssl <3 --unknown", "souverixctl get affected-nodes openssl '<3' --unknown"),
         (f"describe vulnerability {CVE}", f"souverixctl get affected-nodes {CVE}"),
         (f"get vulnerabilities {CVE}", "souverixctl get affected-nodes ID"),

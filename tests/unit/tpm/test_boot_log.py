@@ -144,5 +144,5 @@ def test_the_digest_of_a_program_leaves_out_checksum_and_signature() -> None:
 @pytest.mark.parametrize("size_bytes", [0, 100, 1023])
 def test_a_kernel_that_is_cut_off_is_refused(size_bytes: int, tmp_path: Path) -> None:
     (tmp_path / KERNEL).write_bytes(efi_image(KERNEL)[:size_bytes])
-    with pytest.raises(BadInput, match="no complete EFI program"):
+    with pytest.raises(BadInput, match="not a valid EFI binary"):
         measure_efi_binary(str(tmp_path / KERNEL))

@@ -124,8 +124,8 @@ async def test_the_person_who_is_asked_about_is_not_the_caller(top: Controller) 
 async def test_a_mistyped_policy_is_no_all_clear(top: Controller) -> None:
     at = ("--server", top.address, "--principal", "user:tester")
     for view in ("drift", "compliance"):
-        assert "no node matches" in (await ctl("get", view, "--policy", "radoi", *at)).err
-        assert "no node matches" not in (await ctl("get", view, *at)).err
+        assert "no matching nodes" in (await ctl("get", view, "--policy", "radoi", *at)).err
+        assert "no matching nodes" not in (await ctl("get", view, *at)).err
 
 
 def test_a_weekday_is_the_last_one_before_today() -> None:

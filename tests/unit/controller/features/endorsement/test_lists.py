@@ -73,7 +73,7 @@ async def test_a_manufacturers_file_is_imported_as_it_comes(root: Controller) ->
     command = importing(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour;Tags")
     assert "--node-column" in await run(root, command, fails=True)
     command += " --node-column 'Serial No' --key-column ek"
-    assert "202 endorsement keys would be listed" in await run(root, f"{command} --dry-run")
+    assert "202 endorsement keys would be imported" in await run(root, f"{command} --dry-run")
     assert not hardware.admits_tpms(root.state, "global")
     assert "202 endorsement keys listed, 0 unchanged" in await run(root, command)
     assert "0 endorsement keys listed, 202 unchanged" in await run(root, command)
@@ -94,16 +94,16 @@ async def test_all_bad_lines_are_named_and_nothing_is_written(root: Controller) 
     await run(root, "create node theirs --domain south")
     await run(root, importing(root, "south", f"boxed,{key(0)}"))
     problems = {
-        f"b,{key(1)}": "the key is also on line 2",
-        f"a,{key(2)}": "node a is also on line 2",
-        "c,12ab": "column fingerprint has neither",
-        "d": "the first line has 2 cells",
+        f"b,{key(1)}": "the key already appears on line 2",
+        f"a,{key(2)}": "node a already appears on line 2",
+        "c,12ab": "column fingerprint must contain",
+        "d": "expected 2 columns",
         f"no_id,{key(3)}": "node",
         f"old,{key(4)}": "node old exists",
         f"theirs,{key(5)}": "the name theirs is taken in another domain",
         f"boxed,{key(6)}": "node boxed is listed in another domain",
         f"e,{key(0)}": "the key is listed in another domain",
-        'f,"open': "this is not CSV",
+        'f,"open': "invalid CSV",
     }
     said = await run(root, importing(root, "north", f"a,{key(1)}", *problems), "alice", fails=True)
     for number, problem in enumerate(problems.values(), 3):
@@ -142,12 +142,12 @@ async def test_the_twin_follows_the_list_and_remembers_it(root: Controller) -> N
         tpm_pb2.TpmBinding(endorsement_key=key(1), evidence="TPM_EVIDENCE_LISTED"),
     )
     said = await run(root, "describe node boxed")
-    assert f"on the list of north endorsement key hardware proves {key(1)}" in said
+    assert f"on the list of north endorsement key hardware-backed {key(1)}" in said
     assert key(1) in await run(root, "describe node boxed --why keys -o json")
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
     await run(root, f"delete endorsement-key north/{key(1)[:20]}")
-    assert "hardware proves" not in await run(root, "describe node boxed")
+    assert "hardware-backed" not in await run(root, "describe node boxed")
 
     async def is_found() -> bool:
         return "boxed" in await run(root, "get nodes --filter 'keys = UNPROVED_TPM'")
@@ -162,7 +162,7 @@ async def test_the_twin_follows_the_list_and_remembers_it(root: Controller) -> N
 async def test_a_domain_cannot_lift_the_demand_of_one_above(root: Controller) -> None:
     await run(root, "set domain global --requires-hardware-keys")
     said = await run(root, "set domain north --no-requires-hardware-keys", "alice")
-    assert "because global above it requires them" in said
+    assert "because its ancestor global requires them" in said
 
 
 async def test_a_manufacturer_counts_in_its_domain_and_below(

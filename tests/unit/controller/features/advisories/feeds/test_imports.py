@@ -34,7 +34,7 @@ async def test_the_command_line_imports_and_lists(root: Controller, tmp_path: Pa
     assert "nothing of the file is imported: the archive is damaged" in damaged.err
     good = await create(archive(1, 3, b"{"))
     assert "3 new or changed" in good.out
-    assert "3.json is left out: it is not JSON" in good.err
+    assert "skipped 3.json: it is not JSON" in good.err
     assert "--complete" in (await create(archive(2, 1))).err
     assert "--complete" not in (await create(archive(2, 1), "--complete")).err
     assert re.search(r"PyPI +3 .* old", (await run("get", "feeds")).out)

@@ -287,11 +287,11 @@ async def test_the_commands(root: Controller, tmp_path: Path) -> None:
     spec = signed(openvex(DIGEST, "a name") + b" " * 70_000)
     (tmp_path / "vex").write_bytes(spec.content)
     (tmp_path / "sig").write_bytes(b'{"base64Signature":"%b"}' % base64.b64encode(spec.signature))
-    assert "changes nothing" in await run(
+    assert "has no effect" in await run(
         f"create vex-document global/d {tmp_path}/vex --signature {tmp_path}/sig"
     )
     await verify_controller(root, vendor())
-    assert "not counted: 1 statement" in await run("get vex-documents")
+    assert "ignored 1 statement" in await run("get vex-documents")
     assert "vendor" in await run("describe vex-document global/d")
     await run(
         f"create exemption global/e --vulnerability {CVE} --reason off --duration 1d --hosts-only"
