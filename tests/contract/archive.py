@@ -174,7 +174,7 @@ class ArchiveContract:
         assert standby.start == 25
         await assert_whole(standby)
         # The leader of before has commit 24 neither in the store nor in its archive.
-        with pytest.raises(LogCorrupt, match="does not hold commit 24"):
+        with pytest.raises(LogCorrupt, match="commit 24 is missing from the archive"):
             await read_all(leader, MAX_COMMIT_BYTES)
 
     async def test_a_replica_without_the_archive_says_what_to_do_and_goes_on_when_it_was_done(

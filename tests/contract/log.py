@@ -136,7 +136,7 @@ class LogContract:
         lease = await log.campaign("a", TTL_S)
         largest = bytes(MAX_COMMIT_BYTES)
         head = await log.append(lease.leadership, await log.head(), largest)
-        with pytest.raises(CommitTooLarge, match="split it"):
+        with pytest.raises(CommitTooLarge, match="commit is too large"):
             await log.append(lease.leadership, head, largest + b"!")
         assert await log.read(0, MAX_COMMIT_BYTES) == [(0, largest)]
         assert await log.head() == head

@@ -248,7 +248,7 @@ def test_the_preview_lists_what_was_not_recovered(fleet: Fleet) -> None:
 
     preview = root.ctl("federation confirm-membership --dry-run").out
 
-    assert "not recovered: domains/global: 1 write came back without audit entries" in preview
+    assert "not recovered: domains/global: recovered 1 write without audit entries" in preview
 
 
 def test_the_preview_warns_of_children_that_have_not_returned_their_decisions(fleet: Fleet) -> None:

@@ -60,7 +60,7 @@ async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(
         storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).storage()
         assert storage.store is None or storage.store.file_bytes > 0
 
-    with pytest.raises(LogRequestRejected, match="give an etcd user and password"):
+    with pytest.raises(LogRequestRejected, match="configure an etcd user and password"):
         async with opened(etcd.endpoint):
             pytest.fail("opened the log without a password")
 

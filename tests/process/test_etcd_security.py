@@ -252,7 +252,7 @@ async def test_a_token_that_is_no_longer_known_is_renewed_on_calls_and_streams(
 async def test_a_wrong_password_is_refused(secured: SecuredEtcd) -> None:
     log = secured.log(password=EtcdPassword(PASSWORD.user, "guess"))
     try:
-        with pytest.raises(LogRequestRejected, match="does not let user 'controller' in"):
+        with pytest.raises(LogRequestRejected, match="authentication failed for user 'controller'"):
             await log.open(NONCE)
     finally:
         await log.close()
@@ -294,7 +294,7 @@ async def test_a_client_without_a_certificate_is_not_let_in(
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)
     log = secured.log(tls=TlsFiles(secured.authority.file))
     try:
-        with pytest.raises(LogUnavailable, match="no etcd member answers"):
+        with pytest.raises(LogUnavailable, match="no etcd member is reachable"):
             await log.open(NONCE)
     finally:
         await log.close()

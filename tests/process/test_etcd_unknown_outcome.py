@@ -112,6 +112,6 @@ async def test_an_append_that_was_never_sent_is_told_so(
             # The client learns of the reset in its own time; from then on it sends nothing.
             with pytest.raises(LogUnavailable):
                 await log.head()
-        with pytest.raises(LogUnavailable, match="no etcd member answers"):
+        with pytest.raises(LogUnavailable, match="no etcd member is reachable"):
             await log.append(lease.leadership, head, b"one")
         assert await observer.head() == head

@@ -175,7 +175,7 @@ async def test_a_prefix_with_another_log_is_refused(
     if is_complete:
         await move(other_moved)
     await serve(old, COMMITS[:3])
-    with pytest.raises(LogRequestRejected, match="holds another log"):
+    with pytest.raises(LogRequestRejected, match="already contains a different log"):
         await move(new)
     await serve(old, [b"goes on"])
     await move(other_moved)

@@ -91,7 +91,7 @@ def test_debians_service_is_mentioned_only_if_enabled(
         ("--etcd-endpoints=localhost:1 --etcd-user=a", 2, "must be given together"),
         ("--etcd-endpoints=localhost:1 --etcd-key=/dev/null", 2, "requires --etcd-cert"),
         ("--etcd-endpoints=", 1, "no etcd endpoint"),
-        ("--etcd-endpoints=192.0.2.1:2379", 1, "give TLS files"),
+        ("--etcd-endpoints=192.0.2.1:2379", 1, "configure the etcd TLS files"),
     ],
 )
 def test_invalid_options_are_rejected(

@@ -132,7 +132,10 @@ async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payl
     await until(uploading.done, "the acknowledgement")
     assert uploading.result().sbom.digest == sha256_digest(SBOM)
     listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
-    assert [each.missing_content for each in listed.replicas] == ["", "it does not ask for copies"]
+    assert [each.missing_content for each in listed.replicas] == [
+        "",
+        "the replica is not polling for new content",
+    ]
 
 
 async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(

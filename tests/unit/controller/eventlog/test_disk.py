@@ -13,8 +13,8 @@ from controller.eventlog.disk import MIN_FREE_DISK_BYTES, DiskSpace, get_disk_sp
     ("disk", "words"),
     [
         (DiskSpace(MIN_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES, False), ""),
-        (DiskSpace(MIN_FREE_DISK_BYTES - 1, MIN_FREE_DISK_BYTES, False), "make room"),
-        (DiskSpace(MIN_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES, True), "mount it for writing"),
+        (DiskSpace(MIN_FREE_DISK_BYTES - 1, MIN_FREE_DISK_BYTES, False), "free up disk space"),
+        (DiskSpace(MIN_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES, True), "remount it read-write"),
     ],
 )
 def test_a_refusal_names_the_next_step(disk: DiskSpace, words: str) -> None:

@@ -33,12 +33,12 @@ def test_a_head_is_read_as_it_was_stored(offset: int, chain_hash: bytes, nonce: 
     "stored", [b"", b"\x01", bytes(57), encode_head(Head(0, EMPTY_HASH, NONCE))[:-1]]
 )
 def test_an_unreadable_head_is_refused(stored: bytes) -> None:
-    with pytest.raises(LogCorrupt, match="head is unreadable"):
+    with pytest.raises(LogCorrupt, match="failed to parse the log head"):
         decode_head(stored)
 
 
 def test_the_head_of_a_pre_release_log_is_refused() -> None:
-    with pytest.raises(LogRequestRejected, match=r"pre-release build.*another log\.prefix"):
+    with pytest.raises(LogRequestRejected, match=r"pre-release build.*a different log\.prefix"):
         decode_head(b"\x01" + encode_head(Head(0, EMPTY_HASH, NONCE))[1:])
 
 
@@ -58,17 +58,17 @@ def test_a_chain_is_verified_from_any_offset_on(commits: list[bytes], first: int
 def test_a_commit_that_follows_another_past_is_refused() -> None:
     chain = ChainVerifier(0)
     chain.take(0, encode_commit(EMPTY_HASH, b"one"))
-    with pytest.raises(LogCorrupt, match="chain breaks at commit 1"):
+    with pytest.raises(LogCorrupt, match="hash chain mismatch at commit 1"):
         chain.take(1, encode_commit(EMPTY_HASH, b"two"))
 
 
 def test_a_gap_is_refused() -> None:
-    with pytest.raises(LogCorrupt, match="commit 3 is missing: found 4"):
+    with pytest.raises(LogCorrupt, match="commit 3 is missing: the next stored commit is 4"):
         ChainVerifier(3).take(4, encode_commit(EMPTY_HASH, b"one"))
 
 
 def test_a_truncated_commit_is_refused() -> None:
-    with pytest.raises(LogCorrupt, match="commit 0 is unreadable"):
+    with pytest.raises(LogCorrupt, match="commit 0 is truncated"):
         ChainVerifier(0).take(0, b"short")
 
 

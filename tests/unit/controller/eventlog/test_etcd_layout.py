@@ -23,7 +23,7 @@ def test_an_offset_has_16_hex_digits() -> None:
 
 @pytest.mark.parametrize("name", [b"", b"1", b"00000000000000FF", b"-000000000000001", b"notes"])
 def test_a_foreign_key_among_the_commits_is_named(name: bytes) -> None:
-    with pytest.raises(LogCorrupt, match="does not belong among the commits"):
+    with pytest.raises(LogCorrupt, match="unexpected etcd key"):
         LAYOUT.offset_of(LAYOUT.commits + name)
 
 

@@ -46,5 +46,5 @@ def test_a_crash_before_the_replacement_leaves_the_old_witness(tmp_path: Path) -
 def test_an_unreadable_witness_is_refused_with_the_next_step(tmp_path: Path, text: str) -> None:
     path = tmp_path / "witness"
     path.write_text(text)
-    with pytest.raises(LogCorrupt, match="remove this file to trust the log as it is"):
+    with pytest.raises(LogCorrupt, match="delete this file to accept the log in its current state"):
         WitnessFile(path).load()

@@ -273,7 +273,7 @@ async def test_a_chunk_that_is_not_what_it_says_ends_the_link(served: Controller
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=b"forged"))
     end = await agent.hear("goodbye")
     assert end.goodbye.reason == PROTOCOL_ERROR
-    assert "another digest" in end.goodbye.message
+    assert "does not match its digest" in end.goodbye.message
 
 
 async def test_a_compressed_chunk_is_stored_plain(served: Controller) -> None:

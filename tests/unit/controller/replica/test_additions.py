@@ -43,4 +43,4 @@ async def test_one_copy_is_waited_for_and_the_slower_replica_is_named() -> None:
     assert not copied.done()
     await other.ask()
     await copied
-    assert added.lacking() == {"r3": "it is still copying"}
+    assert added.lacking() == {"r3": "replication is in progress"}

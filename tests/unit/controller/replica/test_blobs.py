@@ -36,7 +36,7 @@ async def test_missing_names_each_absent_chunk_once_in_order(tmp_path: Path) -> 
 
 
 async def test_a_chunk_that_is_not_here_is_said_to_be_missing(tmp_path: Path) -> None:
-    with pytest.raises(ChunkMissing, match="is not here"):
+    with pytest.raises(ChunkMissing, match="not found"):
         await BlobStore(tmp_path).get(sha256_digest(b"nobody sent this"))
 
 
@@ -61,22 +61,22 @@ async def test_a_damaged_chunk_is_not_passed_on_and_can_be_put_anew(tmp_path: Pa
 @pytest.mark.parametrize("digest", ["", "sha256:abc", "md5:" + "0" * 64, "sha256:../../etc/passwd"])
 async def test_what_is_no_digest_is_refused(tmp_path: Path, digest: str) -> None:
     store = BlobStore(tmp_path)
-    with pytest.raises(InvalidChunk, match="is not a digest"):
+    with pytest.raises(InvalidChunk, match="invalid digest"):
         await store.get(digest)
-    with pytest.raises(InvalidChunk, match="is not a digest"):
+    with pytest.raises(InvalidChunk, match="invalid digest"):
         await store.put(digest, CHUNK)
 
 
 async def test_bytes_under_a_wrong_name_are_refused_and_not_kept(tmp_path: Path) -> None:
     store = BlobStore(tmp_path)
-    with pytest.raises(InvalidChunk, match="another digest"):
+    with pytest.raises(InvalidChunk, match="does not match its digest"):
         await store.put(sha256_digest(b"other"), CHUNK)
     assert files_in(tmp_path) == []
 
 
 async def test_a_chunk_over_the_limit_is_refused(tmp_path: Path) -> None:
     data = bytes(MAX_CHUNK_BYTES + 1)
-    with pytest.raises(InvalidChunk, match="at most"):
+    with pytest.raises(InvalidChunk, match="is too large"):
         await BlobStore(tmp_path).put(sha256_digest(data), data)
 
 
@@ -91,7 +91,7 @@ async def test_a_full_store_refuses_new_chunks_and_keeps_the_old(tmp_path: Path)
 
 async def test_a_disk_that_takes_no_more_is_told_with_the_next_step(tmp_path: Path) -> None:
     (tmp_path / sha256_digest(CHUNK).partition(":")[2][:2]).write_text("in the way")
-    with pytest.raises(StoreFull, match="make room"):
+    with pytest.raises(StoreFull, match="free up disk space"):
         await BlobStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
 
 

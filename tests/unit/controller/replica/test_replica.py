@@ -260,7 +260,7 @@ def test_leader_task_is_registered_once(tmp_path: Path) -> None:
     async def register() -> None:
         replica = Running(tmp_path, "r1").replica
         replica.run_on_leader(leader_task)
-        with pytest.raises(ValueError, match="registered already"):
+        with pytest.raises(ValueError, match="already registered"):
             replica.run_on_leader(leader_task)
 
     asyncio.run(register())

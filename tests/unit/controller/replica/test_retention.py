@@ -215,7 +215,7 @@ async def test_without_a_copy_nothing_is_removed(leader: Compacting, tmp_path: P
     retained = kept(leader, HistorySection(copies=str(place)))
     place.rmdir()
     place.write_text("not a directory")
-    with pytest.raises(LogUnavailable, match="was not copied"):
+    with pytest.raises(LogUnavailable, match="failed to copy"):
         await retained.copy_all()
 
 

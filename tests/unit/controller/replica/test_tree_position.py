@@ -39,7 +39,7 @@ async def test_a_zone_with_another_parent_in_its_settings_does_not_start(tree: T
 
     zone.config = replace(before, parent=ParentSection(b.name, (b.address,)))
     [problem] = position_problems(zone.config)
-    assert "Name a-control and its addresses again" in problem
+    assert "Set [parent] back to a-control and its addresses" in problem
     assert CURE in problem
     with pytest.raises(ConfigError) as refused:
         await zone.start()

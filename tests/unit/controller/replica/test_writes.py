@@ -468,7 +468,7 @@ async def test_write_to_which_a_link_further_on_is_down_is_made_here_under_auton
     receipt = await bench.receipt(bench.call(domain="edge-a1", request_id="r1"))
     assert receipt.unconfirmed
     assert len(bench.link.sent) == 1
-    with pytest.raises(AuthorityError, match="cannot be reached") as refused:
+    with pytest.raises(AuthorityError, match="is unreachable") as refused:
         await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
     assert refused.value.metadata["master_of_record"] == "edge-a1-control"
 

@@ -99,7 +99,7 @@ async def test_a_child_may_not_speak_for_others_than_those_below_it(childless: T
         reply = await child.receive("forward_reply")
         assert reply.status_code == grpc.StatusCode.PERMISSION_DENIED.value[0], via
         status = status_pb2.Status.FromString(reply.status_details)
-        assert "speak for" in status.message
+        assert "may forward writes" in status.message
         child.call.cancel()
     assert not childless["global"].knows("global", "usurped")
 
@@ -162,7 +162,7 @@ async def test_a_child_may_not_speak_for_people_of_other_domains(
         )
     )
     status = status_pb2.Status.FromString((await child.receive("forward_reply")).status_details)
-    assert ("speak for people of zone and below" in status.message) is not good
+    assert ("only for users of zone and its descendants" in status.message) is not good
     refused = [
         record
         for item in top.replica.state.audits

@@ -106,7 +106,7 @@ async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends
     assert await gateway(b) == ("staging", "of b")
     assert not any(place.knows("staging", "of-b") for place in (root, a))
     assert not root.replica.state.blocked
-    with pytest.raises(grpc.aio.AioRpcError, match="gw-1 is not known here"):
+    with pytest.raises(grpc.aio.AioRpcError, match="gw-1 not found"):
         await gateway(root)
     for place, domain in ((root, "b"), (b, "staging")):
         [item] = await items(place, 1)
@@ -206,8 +206,8 @@ async def test_a_second_controller_with_an_id_works_on_below_its_parent(
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"domain_id": "global"}, "id of domain global is taken"),
-        ({"controller": "global-control"}, "id of controller global-control belongs to"),
+        ({"domain_id": "global"}, "domain ID global has already been used"),
+        ({"controller": "global-control"}, "controller ID global-control is already used"),
     ],
 )
 async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(

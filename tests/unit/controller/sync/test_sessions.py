@@ -230,7 +230,7 @@ async def test_a_gap_ends_the_session_so_that_positions_are_compared_anew(childl
     seal = event_pb2.Seal(sequence=5, chain_hash=b"x", key_id="none")
     run = event_pb2.Run(stream=stream, first_sequence=5, events=[b""], seal=seal)
     await child.send(runs=sync_pb2.Runs(runs=[run]))
-    assert "does not follow" in (await child.receive("goodbye")).message
+    assert "gap in the received events" in (await child.receive("goodbye")).message
     assert await child.ended()
 
 

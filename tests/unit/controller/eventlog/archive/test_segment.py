@@ -71,7 +71,7 @@ def test_what_is_cut_short_is_refused(kept: int) -> None:
 def test_what_would_fill_memory_is_refused() -> None:
     whole = encoded([(0, b"one")])
     bomb = zstandard.ZstdCompressor().compress(bytes(64 * 1024 * 1024))
-    with pytest.raises(LogCorrupt, match="larger than any segment"):
+    with pytest.raises(LogCorrupt, match="exceeds the maximum size"):
         decode_segment(whole[:HEADER_BYTES] + bomb)
 
 

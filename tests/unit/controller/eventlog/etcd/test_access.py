@@ -24,7 +24,7 @@ def test_loopback_needs_no_tls(endpoint: str, address: str) -> None:
 
 
 def test_elsewhere_needs_tls() -> None:
-    with pytest.raises(EtcdRequestRejected, match="give TLS files"):
+    with pytest.raises(EtcdRequestRejected, match="configure the etcd TLS files"):
         EtcdAccess(["etcd.example:2379"]).addresses()
     assert EtcdAccess(["https://etcd.example:2379"], TLS).addresses() == ("etcd.example:2379",)
 
@@ -33,7 +33,9 @@ def test_elsewhere_needs_tls() -> None:
     ("endpoint", "tls"), [("https://127.0.0.1:2379", None), ("http://127.0.0.1:2379", TLS)]
 )
 def test_the_scheme_must_agree_with_the_tls_settings(endpoint: str, tls: TlsFiles | None) -> None:
-    with pytest.raises(EtcdRequestRejected, match="use https with TLS files, http without"):
+    with pytest.raises(
+        EtcdRequestRejected, match="use https if TLS files are configured, and http otherwise"
+    ):
         EtcdAccess([endpoint], tls).addresses()
 
 
@@ -44,7 +46,7 @@ def test_an_endpoint_is_host_and_port(endpoint: str) -> None:
 
 
 def test_at_least_one_endpoint_is_needed() -> None:
-    with pytest.raises(EtcdRequestRejected, match="name at least one"):
+    with pytest.raises(EtcdRequestRejected, match="specify at least one"):
         EtcdAccess([]).addresses()
 
 

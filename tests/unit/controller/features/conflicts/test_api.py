@@ -93,7 +93,7 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(
 
 async def test_without_autonomy_no_value_is_restored_in_the_masters_place(pair: Pair) -> None:
     conflict = await pair.disagree()
-    with pytest.raises(AuthorityError, match="cannot be reached"):
+    with pytest.raises(AuthorityError, match="is unreachable"):
         await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
 
 

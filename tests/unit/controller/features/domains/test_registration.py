@@ -164,7 +164,7 @@ async def test_a_registered_child_cannot_be_taken_over(
         ({"controller": "intruder"}, "zone is taken"),
         ({"spec": {"parent": "other"}}, "zone is taken"),
         ({"domain": "rack"}, "rack is taken"),
-        ({"domain": "new", "controller": "zone-control"}, "controller of another domain"),
+        ({"domain": "new", "controller": "zone-control"}, "already used by another domain"),
     ]
     for fields, message in attempts:
         with pytest.raises(AlreadyExists, match=message):

@@ -201,7 +201,7 @@ async def test_retired_ids_are_refused_where_they_are_known_with_the_next_step(t
     top = tree["global"]
     await retire(top, "zone", force=True)
     controller = {"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone"}
-    new_id = "choose an id that was never used"
+    new_id = "choose an ID that has never been used"
     for method, request, step in (
         (
             "CreateJoinToken",

@@ -248,7 +248,7 @@ async def test_a_zone_that_cannot_reach_the_new_parent_works_on_and_the_move_can
         taken = await refusal(
             place, "CreateDomain", domain_id="zone-b", spec={"parent": place.domain}
         )
-        assert "was given to the successor of zone" in taken
+        assert "is permanently reserved for the successor of zone" in taken
         token = enrollment_pb2.CreateJoinTokenRequest(
             domain="b", spec={"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone-b"}
         )
