@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from controller.auth.roles import BINDABLE_ROLES, Role
-from controller.fleet.facts import Facts, exists, state_of
+from controller.fleet.facts import Facts, committed_state, exists
 from controller.fleet.resource import ResourceKind
 from federation.events import aspects
 from federation.events.identifiers import Key
@@ -38,7 +38,7 @@ class Principal(NamedTuple):
 
 def read_bindings(facts: Facts) -> Iterator[tuple[str, Grant]]:
     """Yields a (member, grant) pair for every member of every active role binding."""
-    state = state_of(facts)
+    state = committed_state(facts)
     for domain, subject in list(state.subjects_everywhere("bindings")):
         winner = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
         if winner is None or not exists(facts, domain, subject):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, get_authority_table
 from federation.events.aspects import DOMAIN_SPEC, EXISTENCE
 from souverix.v1 import domain_pb2
 
@@ -45,7 +45,7 @@ def domain_requiring_hardware_keys(facts: Facts, domain: str) -> str:
 
 def path_to(facts: Facts, domain: str) -> Sequence[str]:
     """Returns the domains from the root down to `domain`, or just `domain` if its ancestors are unknown."""
-    return authority_in(facts).path_of(domain) or (domain,)
+    return get_authority_table(facts).path_of(domain) or (domain,)
 
 
 def _requires_approval(facts: Facts, domain: str) -> bool:

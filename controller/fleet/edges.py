@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.fleet.facts import Facts, exists, resource_name, state_of
-from controller.fleet.vertices import DECLARABLE, DOMAINS, Edge, EdgeType, ends_of, named
+from controller.fleet.facts import Facts, committed_state, exists, resource_name
+from controller.fleet.vertices import (
+    DECLARABLE,
+    DOMAINS,
+    Edge,
+    EdgeType,
+    edge_endpoints,
+    make_vertex_name,
+)
 from federation.events.aspects import RELATIONSHIP
 
 #: The collection that stores declared edges.
@@ -21,7 +28,7 @@ def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
     spec = RELATIONSHIP.read(facts, domain, subject)
     if spec is None or spec.type not in DECLARABLE:
         return None
-    start, end = ends_of(spec)
+    start, end = edge_endpoints(spec)
     return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
 
 
@@ -62,7 +69,7 @@ class DeclaredEdges:
 
     def memberships(self, cluster: str) -> list[Edge]:
         """Returns the membership edges of the cluster with the given ID, in no particular order."""
-        edges = self._into.get(named(DOMAINS, cluster), ())
+        edges = self._into.get(make_vertex_name(DOMAINS, cluster), ())
         return [edge for edge in edges if edge.type is EdgeType.MEMBER]
 
     def vertices(self) -> set[str]:
@@ -77,7 +84,7 @@ class DeclaredEdges:
 def load_declared_edges(facts: Facts) -> DeclaredEdges:
     """Builds the index of all declared edges."""
     edges = DeclaredEdges()
-    for domain, subject in state_of(facts).subjects_everywhere(RELATIONSHIPS):
+    for domain, subject in committed_state(facts).subjects_everywhere(RELATIONSHIPS):
         edges.put(resource_name(domain, subject), declared_edge(facts, domain, subject))
     return edges
 

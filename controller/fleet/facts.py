@@ -77,28 +77,28 @@ class Home(NamedTuple):
     disputed: bool = False
 
 
-def state_of(facts: Facts) -> FederationState:
+def committed_state(facts: Facts) -> FederationState:
     """Returns the committed state on which `facts` is based."""
     return facts if isinstance(facts, FederationState) else facts.state  # type: ignore[attr-defined]
 
 
-def authority_in(facts: Facts) -> AuthorityTable:
+def get_authority_table(facts: Facts) -> AuthorityTable:
     """Returns the authority table. For a point-in-time view, returns the table as of that time."""
     if isinstance(facts, FederationState):
         return facts.authority
-    table: AuthorityTable = getattr(facts, "authority", state_of(facts).authority)
+    table: AuthorityTable = getattr(facts, "authority", committed_state(facts).authority)
     return table
 
 
-def conflicts_in(facts: Facts) -> ConflictLedger:
+def get_conflict_ledger(facts: Facts) -> ConflictLedger:
     """Returns the conflict ledger. For a point-in-time view, returns the ledger as of that time."""
-    ledger: ConflictLedger = getattr(facts, "conflicts", state_of(facts).conflicts)
+    ledger: ConflictLedger = getattr(facts, "conflicts", committed_state(facts).conflicts)
     return ledger
 
 
-def domains_of(facts: Facts, subject: str) -> list[str]:
+def subject_domains(facts: Facts, subject: str) -> list[str]:
     """Returns the domains that have events for a subject, excluding the domains of any other node with the same ID."""
-    state = state_of(facts)
+    state = committed_state(facts)
     domains = state.domains_of_subject.get(subject, ())
     if len(domains) < 2 or not subject.startswith("nodes/"):
         return list(domains)
@@ -117,7 +117,7 @@ def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "")
         within: If set, prefer a node in this domain's subtree, even if it has no committed event there yet.
         lived_in: If set, select a node that belongs or once belonged to this domain.
     """
-    state = state_of(facts)
+    state = committed_state(facts)
     domains = state.domains_of_subject.get(subject, ())
     if within and within not in domains:
         domains = (*domains, within)
@@ -148,7 +148,10 @@ def exists(facts: Facts, domain: str, subject: str) -> bool:
 
 def is_retired(facts: Facts, domain: str) -> bool:
     """Returns whether a domain is retired, or was retired at the time of a point-in-time view."""
-    return domain in state_of(facts).authority.retired and domain not in authority_in(facts).records
+    return (
+        domain in committed_state(facts).authority.retired
+        and domain not in get_authority_table(facts).records
+    )
 
 
 @functools.lru_cache(maxsize=EXISTENCE_CACHE_SIZE)
@@ -187,7 +190,7 @@ def compute_resource_etag(facts: Facts, values: Sequence[tuple[Key, Siblings]]) 
         parts.append(aspect)
         if siblings:
             parts.extend(sorted(map(_event_id, siblings)))
-            parts.append(_event_id(pick_winner(key, siblings, state_of(facts).rank)))
+            parts.append(_event_id(pick_winner(key, siblings, committed_state(facts).rank)))
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
@@ -198,7 +201,7 @@ def _event_id(write: Write) -> str:
 
 def find_conflicted_aspects(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> list[str]:
     """Returns the aspects that have conflicting values."""
-    rank = state_of(facts).rank
+    rank = committed_state(facts).rank
     return [
         key.aspect
         for key, siblings in values
@@ -208,12 +211,14 @@ def find_conflicted_aspects(facts: Facts, values: Sequence[tuple[Key, Siblings]]
 
 def is_unconfirmed(facts: Facts, domain: str, write: Write) -> bool:
     """Returns whether a write was made on behalf of the master-of-record and still awaits its confirmation."""
-    return write.unconfirmed and not state_of(facts).confirmations.is_confirmed(domain, write)
+    return write.unconfirmed and not committed_state(facts).confirmations.is_confirmed(
+        domain, write
+    )
 
 
 def select_winners(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winners:
     """Returns the winning write of every aspect that has a value."""
-    rank = state_of(facts).rank
+    rank = committed_state(facts).rank
     winners: dict[Aspect, Any] = {
         key.aspect: siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, rank)
         for key, siblings in values
@@ -229,7 +234,7 @@ def effective_time(facts: Facts, key: Key, write: Write) -> Timestamp:
 
 def effective_ms(facts: Facts, key: Key, write: Write) -> int:
     """Returns the effective time of a write, in milliseconds since the epoch."""
-    return hlc_to_ms(state_of(facts).effective_stamp(key, write))
+    return hlc_to_ms(committed_state(facts).effective_stamp(key, write))
 
 
 def field_or_effective_ms(facts: Facts, key: Key, write: Write, field: str) -> int:
@@ -243,7 +248,9 @@ def field_or_effective_ms(facts: Facts, key: Key, write: Write, field: str) -> i
 
 def arrived_ms(facts: Facts, key: Key, write: Write) -> int | None:
     """Returns when a write was committed locally, in milliseconds since the epoch, or None if it is uncommitted."""
-    stream_state = state_of(facts).streams.get(own_stream(key.domain, write.origin, key.aspect))
+    stream_state = committed_state(facts).streams.get(
+        own_stream(key.domain, write.origin, key.aspect)
+    )
     return stream_state.index.time_ms_of(write.sequence) if stream_state is not None else None
 
 
@@ -284,7 +291,7 @@ def set_duration(field: Duration, milliseconds: int) -> None:
     field.seconds, field.nanos = milliseconds // 1000, milliseconds % 1000 * 1_000_000
 
 
-def some_of(names: Sequence[str], limit: int) -> str:
+def summarize_names(names: Sequence[str], limit: int) -> str:
     """Joins the first `limit` names and summarises the rest, as in "a, b and 3 more"."""
     listed, remaining = ", ".join(names[:limit]), len(names) - limit
     return f"{listed} and {remaining} more" if remaining > 0 else listed

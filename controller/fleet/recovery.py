@@ -34,7 +34,7 @@ from collections.abc import Iterator
 
 from controller.fleet import set_back
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from federation.errors import InRecoveryMode, InvalidWrite
 from federation.events.aspects import CATCH_UP_TARGET
@@ -98,7 +98,7 @@ def unfinished_recovery_record(facts: Facts, domain: str) -> LogRolledBack | Non
 def recovering_since_ms(facts: Facts, domain: str) -> int | None:
     """Returns when a domain's controller entered recovery mode, or None if it is not in recovery mode."""
     record = unfinished_recovery_record(facts, domain)
-    if record is None or not any(descendant_controllers(authority_in(facts), domain)):
+    if record is None or not any(descendant_controllers(get_authority_table(facts), domain)):
         return None
     return record.start_time.ToMilliseconds()
 

@@ -10,7 +10,7 @@ from copy import deepcopy
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.facts import Facts, authority_in, state_of
+from controller.fleet.facts import Facts, committed_state, get_authority_table
 from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
@@ -44,7 +44,7 @@ def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
     A record recovered from a peer is concurrent with the current record. The higher incarnation wins, because a
     restored host's clock may be wrong. The result carries the highest key epoch of all records.
     """
-    authority = authority_in(facts).records.get(domain)
+    authority = get_authority_table(facts).records.get(domain)
     writes = facts.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
     if not writes:
         return None
@@ -64,7 +64,7 @@ def has_unrecorded_restore(facts: Facts, identity: Identity) -> bool:
     """Returns whether a controller has started a new incarnation after a restore, but has not yet recorded the
     restore.
     """
-    state = state_of(facts)
+    state = committed_state(facts)
     restore_incarnation = _last_restore(state, identity)
     if not restore_incarnation:
         return False

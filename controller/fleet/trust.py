@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from controller.fleet.facts import Facts, authority_in, optional_ms
+from controller.fleet.facts import Facts, get_authority_table, optional_ms
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.events.identifiers import Key
 from souverix.formatting import enum_field_name
@@ -149,7 +149,8 @@ def read_domain_trust(facts: Facts, domain: str) -> DomainTrust | None:
 def trust_on_path(facts: Facts, domain: str) -> list[DomainTrust]:
     """Returns the known CA records of a domain and its ancestors, from the root down."""
     records = (
-        read_domain_trust(facts, ancestor) for ancestor in authority_in(facts).path_of(domain) or ()
+        read_domain_trust(facts, ancestor)
+        for ancestor in get_authority_table(facts).path_of(domain) or ()
     )
     return [trust for trust in records if trust is not None]
 
@@ -163,7 +164,7 @@ def has_rotated(facts: Facts, domain: str) -> bool:
 
 def read_root_trust(facts: Facts, domain: str) -> DomainTrust | None:
     """Returns the CA record of a domain's root, or None if the root CA has never been rotated."""
-    path = authority_in(facts).path_of(domain)
+    path = get_authority_table(facts).path_of(domain)
     trust = read_domain_trust(facts, path[0]) if path else None
     return trust if trust is not None and trust.roots else None
 

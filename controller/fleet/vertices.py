@@ -1,6 +1,6 @@
-"""The names of vertices, and the types of vertices and edges, of the fleet graph.
+"""Vertex names, vertex kinds and edge types in the fleet graph.
 
-The numbers are those of the protocol (`souverix/v1/graph.proto`).
+Enum values match `souverix/v1/graph.proto`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from souverix.v1 import graph_pb2
 
 
 class VertexKind(enum.IntEnum):
-    """The kind of object that a vertex stands for."""
+    """The kind of object that a vertex represents."""
 
     DOMAIN = 1
     CONTROLLER = 2
@@ -22,7 +22,7 @@ class VertexKind(enum.IntEnum):
 
 
 class EdgeType(enum.IntEnum):
-    """The meaning of an edge. Except for CONTAINS, the start of an edge depends on its end."""
+    """The type of an edge. For every type except CONTAINS, the source vertex depends on the target."""
 
     SIGNALING = 1
     MEDIA = 2
@@ -42,7 +42,7 @@ class Direction(enum.IntEnum):
 
 
 class Edge(NamedTuple):
-    """One edge. `relationship` is the resource name of a declared edge, and empty for a derived one."""
+    """A directed edge. `relationship` is the resource name of a declared edge, or empty for a derived edge."""
 
     start: str
     end: str
@@ -50,11 +50,11 @@ class Edge(NamedTuple):
     relationship: str = ""
 
     def other(self, vertex: str) -> str:
-        """Returns the other end of the edge."""
+        """Returns the endpoint opposite `vertex`."""
         return self.end if vertex == self.start else self.start
 
 
-#: The types of edges that can be declared. Others follow from other facts.
+#: The edge types that users can declare. The other types are derived.
 DECLARABLE = range(EdgeType.SIGNALING, EdgeType.MEMBER + 1)
 
 DOMAINS, CONTROLLERS, NODES, TRUST_DOMAINS = "domains", "controllers", "nodes", "trust-domains"
@@ -63,18 +63,26 @@ DOMAINS, CONTROLLERS, NODES, TRUST_DOMAINS = "domains", "controllers", "nodes", 
 COLLECTIONS = (DOMAINS, CONTROLLERS, NODES, TRUST_DOMAINS)
 
 
-def named(collection: str, vertex_id: str) -> str:
-    """Returns the name of a vertex."""
+def make_vertex_name(collection: str, vertex_id: str) -> str:
+    """Returns the vertex name "{collection}/{id}"."""
     return f"{collection}/{vertex_id}"
 
 
-def id_of(vertex: str) -> str:
-    """Returns the plain id from the name of a vertex."""
+def parse_vertex_id(vertex: str) -> str:
+    """Returns the ID part of a vertex name."""
     return vertex.partition("/")[2]
 
 
-def ends_of(spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
-    """Returns the start and the end of a declared edge."""
-    start = named(NODES, spec.from_node) if spec.from_node else named(DOMAINS, spec.from_domain)
-    end = named(NODES, spec.to_node) if spec.to_node else named(DOMAINS, spec.to_domain)
+def edge_endpoints(spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
+    """Returns the source and target vertices of a declared edge."""
+    start = (
+        make_vertex_name(NODES, spec.from_node)
+        if spec.from_node
+        else make_vertex_name(DOMAINS, spec.from_domain)
+    )
+    end = (
+        make_vertex_name(NODES, spec.to_node)
+        if spec.to_node
+        else make_vertex_name(DOMAINS, spec.to_domain)
+    )
     return start, end

@@ -15,7 +15,7 @@ from cryptography import x509
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import build_released_binding
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.facts import Facts, state_of, timestamp
+from controller.fleet.facts import Facts, committed_state, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.nodelink.incidents import draft_resolution
 from controller.replica.writes import WriteContext
@@ -51,7 +51,7 @@ def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str,
         fingerprint = bytes.fromhex(pin.certificate)
     except (NameInvalid, ValueError):
         return False
-    if state_of(facts).authority.record_of(identity.domain) is None:
+    if committed_state(facts).authority.record_of(identity.domain) is None:
         # The site has moved, and the revocations of its former domain were copied to the new domain.
         identity = replace(identity, domain=domain)
     # The certificate's serial number and its chain are not stored with the key.

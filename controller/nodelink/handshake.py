@@ -11,7 +11,7 @@ from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
-from controller.fleet.facts import Facts, Home, exists, home_of, is_retired, state_of
+from controller.fleet.facts import Facts, Home, committed_state, exists, home_of, is_retired
 from controller.nodelink.agent_keys import draft_pin
 from controller.replica.journal import Journal
 from controller.replica.node_rules import draft_enrolled_node
@@ -139,7 +139,7 @@ def find_home(facts: Facts, controller: str, node: str) -> Home | None:
     home = home_of(facts, subject)
     if home is None:
         return None
-    home_controller = delivering_controller(state_of(facts).authority, home.domain)
+    home_controller = delivering_controller(committed_state(facts).authority, home.domain)
     if home_controller != controller:
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_MOVED,

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from controller.fleet.facts import Facts, home_of, set_time
 from controller.fleet.supply.hardware import preserve_first_hardware
-from controller.fleet.twin.node import DROPS_MATTER_S
+from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, NodeBudgets
 from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, INVENTORY, LOCAL_EVENT
@@ -176,7 +176,7 @@ class _DropCounters:
         """Counts a report. Returns False, without counting it, if the counters were written too recently."""
         if self.wait_s:
             return False
-        if not self._last and self._age_s >= DROPS_MATTER_S:
+        if not self._last and self._age_s >= DROPPED_REPORTS_WINDOW_S:
             self._counts.Clear()
             set_time(self._counts.first_time, self._proposal.wall_ms)
         self._last = entry.report.sequence

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.facts import state_of
+from controller.fleet.facts import committed_state
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED, CachedPredicate, Rows
 from controller.readmodel.fields import BY_NAME, FIELD_NAMES, resolve_field
@@ -430,7 +430,7 @@ def rollout_filter(text: str, owner: str) -> Filter:
     def is_shared(snapshot: Snapshot, rows: Rows) -> Mask:
         columns = snapshot.columns
         assert columns.facts is not None  # noqa: S101 whoever filters nodes has made the columns from facts
-        state, domains = state_of(columns.facts), columns.values["domain"].values
+        state, domains = committed_state(columns.facts), columns.values["domain"].values
         unrestricted_domains = {
             d for d in domains if not restricting_domain(state, OBSERVATIONS, d, owner)
         }

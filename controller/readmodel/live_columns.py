@@ -31,7 +31,7 @@ from google.protobuf.message import DecodeError
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import COMPARE, READ, NodeColumns
@@ -95,7 +95,7 @@ MAX_WAIT_S = 0.25
 TICK_S = 1.0
 
 #: Called with the rows that were refreshed and the kind of change.
-RowListener = Callable[[npt.NDArray[np.int64], Change], None]
+RowListener = Callable[[npt.NDArray[np.int64], NodeChange], None]
 
 #: Aspects that do not trigger a full read of the node.
 _NO_FULL_READ_ASPECTS = frozenset({*HISTORY_ASPECTS, *CHANGE_BY_ASPECT})
@@ -133,7 +133,7 @@ class LiveColumns:
         #: Nodes that need a full read, oldest first. Popping from the front of a plain dict is not constant-time.
         self._dirty: OrderedDict[str, None] = OrderedDict()
         #: Nodes that may only need `observe_rows`, with the kind of change.
-        self._observed: OrderedDict[str, Change] = OrderedDict()
+        self._observed: OrderedDict[str, NodeChange] = OrderedDict()
         self._row_listeners: list[RowListener] = []
         #: Domains whose subtree must be read or compared again.
         self._dirty_domains: dict[str, int] = {}
@@ -363,10 +363,10 @@ class LiveColumns:
             read_count += len(stale)
         return read_count == limit or self._compare(limit) or bool(self._observed)
 
-    def _observe(self, changes: dict[str, Change]) -> None:
+    def _observe(self, changes: dict[str, NodeChange]) -> None:
         """Updates the observed fields of the given nodes, and marks nodes that need a full read as dirty."""
         facts = self._scan(changes)
-        by_change: dict[Change, list[str]] = {}
+        by_change: dict[NodeChange, list[str]] = {}
         for subject, change in changes.items():
             del self._observed[subject]
             if subject not in self._dirty:
@@ -374,7 +374,7 @@ class LiveColumns:
         for change, subjects in by_change.items():
             rows, to_read = observe_rows(self.columns, facts, subjects, change)
             self._dirty.update(dict.fromkeys(to_read))
-            if len(rows) and (visible_change := change & ~Change.PROGRESS):
+            if len(rows) and (visible_change := change & ~NodeChange.PROGRESS):
                 self._tell(rows, visible_change)
 
     def _compare(self, limit: int) -> bool:
@@ -383,7 +383,7 @@ class LiveColumns:
         if not len(rows):
             return False
         result = compare_rows(self.columns, self._summariser, rows, self._read, limit)
-        self._tell(result.rows, Change.POLICIES)
+        self._tell(result.rows, NodeChange.POLICIES)
         self._notify(result.changed)
         size = self._compare_batch_size
         size = size * 2 if result.reads < limit else size // 2
@@ -405,7 +405,7 @@ class LiveColumns:
         stale = self.columns.stale_rows(READ, len(self.columns))
         return [*self._dirty, *self._observed, *self.columns.subjects(stale)]
 
-    def _tell(self, rows: npt.NDArray[np.int64], change: Change) -> None:
+    def _tell(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
         for listener in self._row_listeners:
             listener(rows, change)
 
@@ -452,7 +452,7 @@ class LiveColumns:
             else:
                 self._absent.pop(subject, None)
                 rows.append(row)
-        self._tell(np.array(rows, np.int64), Change.FACTS)
+        self._tell(np.array(rows, np.int64), NodeChange.FACTS)
         return changed
 
     def _subjects(self) -> Iterator[str]:

@@ -50,11 +50,11 @@ from controller.fleet.twin.connectivity import recorded_backlog, unchanged_until
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import (
     clear_measurements,
-    digest_of_report,
+    hash_report,
     is_measured,
     remove_invalid_measurements,
 )
-from controller.fleet.twin.node import NODE_ASPECTS, NodeAt, any_unconfirmed
+from controller.fleet.twin.node import NODE_ASPECTS, NodeAt, has_unconfirmed_writes
 from controller.readmodel.column_types import (
     NEVER,
     EnumNumber,
@@ -320,7 +320,7 @@ def summarize_node(
         fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *step_times_ms(record)])
     return NodeSummary(
         domain=domain,
-        unconfirmed=any_unconfirmed(facts, domain, winners),
+        unconfirmed=has_unconfirmed_writes(facts, domain, winners),
         conflicted=node_at.home.disputed or bool(find_conflicted_aspects(facts, values)),
         valid_until_ms=valid_until_ms,
         **fields,
@@ -500,7 +500,7 @@ def _compute_measured_fields(
     reported_ms = optional_ms(report, "report_time")
     fields["clock_ahead_s"] = 0 if reported_ms is None else _seconds_ahead(reported_ms, report_ms)
     clear_measurements(report)
-    fields["report_digest"] = digest_of_report(report)
+    fields["report_digest"] = hash_report(report)
     return fields
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.assignment.record import assignment_of, has_only_progressed, outline_of
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ASSIGNMENT
@@ -17,17 +17,17 @@ from federation.events.identifiers import Aspect
 from federation.state.scan import StateScan
 
 #: The aspects that `observe_rows` can handle, and the kind of change that each represents.
-CHANGE_BY_ASPECT: Final[Mapping[Aspect, Change]] = {
-    ACTUAL_STATE: Change.MEASUREMENTS,
-    LINK_STATE: Change.FACTS,
-    NODE_ASSIGNMENT: Change.PROGRESS,
+CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
+    ACTUAL_STATE: NodeChange.MEASUREMENTS,
+    LINK_STATE: NodeChange.FACTS,
+    NODE_ASSIGNMENT: NodeChange.PROGRESS,
 }
 
 _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest", "report_ms")
 
 
 def observe_rows(
-    columns: NodeColumns, facts: StateScan, subjects: list[str], change: Change
+    columns: NodeColumns, facts: StateScan, subjects: list[str], change: NodeChange
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
     """Updates the observed fields of the given nodes.
 
@@ -40,8 +40,8 @@ def observe_rows(
     Returns:
         The updated rows, and the subjects that need a full read instead.
     """
-    has_report, has_steps = Change.MEASUREMENTS in change, Change.PROGRESS in change
-    read_fields = measured_fields if change is Change.MEASUREMENTS else observed_fields
+    has_report, has_steps = NodeChange.MEASUREMENTS in change, NodeChange.PROGRESS in change
+    read_fields = measured_fields if change is NodeChange.MEASUREMENTS else observed_fields
     domains = columns.values["domain"].values
     codes, present, conflicted, has_limits, digests, report_ms = map(columns.column, _READ_COLUMNS)
     updated: dict[int, dict[str, Any]] = {}

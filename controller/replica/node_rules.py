@@ -14,7 +14,7 @@ from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import Facts, forwarded_from, home_of, is_retired, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask
-from controller.fleet.twin.fields import accept_desired_state
+from controller.fleet.twin.fields import check_desired_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.replica.replica import Replica
@@ -189,7 +189,7 @@ def draft_desired_state(
     """
     current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
     desired = apply_update_mask(mask, current, change)
-    accept_desired_state(desired)
+    check_desired_state(desired)
     context.write(domain, subject, DESIRED_STATE, desired)
 
 

@@ -19,7 +19,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
 from controller.fleet.audit.entries import audit_drafts, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
-from controller.fleet.twin.freshness import Reach
+from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.arrivals import WriteArrivalWaiter
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
@@ -60,7 +60,7 @@ _REJECTION_CODES = frozenset(
 )
 
 
-class Forwarder(Reach, Protocol):
+class Forwarder(PeerReachability, Protocol):
     """Forwards writes to other controllers over the sync links."""
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:

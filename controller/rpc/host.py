@@ -21,7 +21,7 @@ from controller.auth.revocation_check import RevocationCheck
 from controller.config.moved import read_moves
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ProviderKeysSignal, Signals
-from controller.fleet.supply.other_releases import other_releases
+from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.issuing import load_issuer
@@ -256,7 +256,9 @@ def _create_payload_components(
 
     def find_delta_bases(digest: str) -> set[str]:
         state = replica.state
-        return other_releases(state, state.authority.subtree_of(config.controller.domain), digest)
+        return find_delta_base_digests(
+            state, state.authority.subtree_of(config.controller.domain), digest
+        )
 
     payloads = ReplicatedPayloads(
         store, source, data_dir / "payload-changes", find_delta, find_delta_bases

@@ -23,7 +23,7 @@ import grpc
 
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
-from controller.fleet.facts import domains_of
+from controller.fleet.facts import subject_domains
 from controller.fleet.revisions.history import keys_of as policy_keys
 from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
@@ -240,7 +240,7 @@ async def nodes_at(
     With `ahead`, the log since that time is prefetched once for all nodes. Raises `ServiceError` or `LogError`.
     """
     state = replica.state
-    domains = {domain for subject in subjects for domain in domains_of(state, subject)}
+    domains = {domain for subject in subjects for domain in subject_domains(state, subject)}
     ancestors = _with_ancestors(state, domains)
     label = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
     keys = _node_and_policy_keys(state, subjects, ancestors)
@@ -442,7 +442,7 @@ def _node_and_policy_keys(
     keys = [
         Key(domain, subject, aspect)
         for subject in subjects
-        for domain in domains_of(state, subject)
+        for domain in subject_domains(state, subject)
         for aspect in NODE_ASPECTS
     ]
     keys += (key for subject in subjects for key in hardware.entry_keys(state, subject))

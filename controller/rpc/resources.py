@@ -19,7 +19,7 @@ from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.field_masks import (
     apply_update_mask,
-    masks_below,
+    split_update_mask,
 )
 from controller.fleet.twin.fields import check_id, check_labels, check_text
 from controller.replica.node_rules import check_etag
@@ -123,7 +123,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Updates the spec fields in the update mask, or the populated fields if there is no mask."""
         resource = getattr(request, self._field_of(request))
         self.kind.named(resource.name)
-        mask = masks_below(request, resource, "spec")["spec"]
+        mask = split_update_mask(request, resource, "spec")["spec"]
 
         def apply(context: WriteContext, old: Any) -> Any:
             new = apply_update_mask(mask, old, resource.spec)

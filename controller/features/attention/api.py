@@ -24,7 +24,7 @@ from controller.features.attention.past import UNKNOWN_KINDS, past_reader
 from controller.features.attention.queue import Item
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.twin.fields import check_id, check_text, id_in_name
+from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
 from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -113,7 +113,7 @@ class AttentionService(ServicePart):
         self, request: attention_pb2.MarkAttentionItemRequest, caller: Caller
     ) -> attention_pb2.MarkAttentionItemResponse:
         """Acknowledges, snoozes or reopens an item."""
-        id_in_name(request.name, "attention")
+        parse_resource_id(request.name, "attention")
         check_text(request.reason, "reason")
         snooze_ms = request.snooze.seconds * 1000 + request.snooze.nanos // 1_000_000
         check_mark(request.state, request.reason, snooze_ms)
@@ -137,7 +137,7 @@ class AttentionService(ServicePart):
 
     async def _item(self, name: str, caller: Caller) -> Item:
         """Returns an item that the caller may read. Raises `InvalidWrite` or `NotFound`."""
-        id_ = id_in_name(name, "attention")
+        id_ = parse_resource_id(name, "attention")
         await self._feed.settle()
         item = self._feed.queue.get(id_)
         if item is None or not self._replica.authorizer.sees(caller)(item.domain):

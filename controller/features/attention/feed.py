@@ -29,7 +29,7 @@ from controller.features.attention.screening import Rows, Screening
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.attention.signals import Signals, VulnerabilityItem, VulnerabilitySignal
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.live_columns import SLICE
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
@@ -196,7 +196,7 @@ class AttentionFeed:
                 self.queue.touch(subject.partition("/")[2])
                 self._notify()
 
-    def _on_rows(self, rows: Rows, change: Change) -> None:
+    def _on_rows(self, rows: Rows, change: NodeChange) -> None:
         self._screening.mark(rows, change)
         self._sources.wake()
 

@@ -20,7 +20,7 @@ from controller.fleet.facts import (
     siblings_by_key,
     timestamp,
 )
-from controller.fleet.facts import state_of as committed
+from controller.fleet.facts import committed_state as committed
 from controller.fleet.twin.freshness import Freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import DomainScope

@@ -18,7 +18,7 @@ from controller.fleet.facts import effective_ms, field_or_effective_ms
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import NodeAt
 from controller.readmodel.columns import Column, NodeColumns
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE
@@ -221,7 +221,7 @@ class NodeCheck(NamedTuple):
     stages: frozenset[LifecycleStage]
     candidates: Candidates
     members: FindMembers | None
-    ignores: Change
+    ignores: NodeChange
     evaluate: CheckNode
 
     @property
@@ -231,7 +231,7 @@ class NodeCheck(NamedTuple):
 
 
 #: For `ignores`, in a check that reads neither a measurement nor a policy, nor the time of a report.
-MEASUREMENTS_AND_POLICIES: Final = Change.MEASUREMENTS | Change.POLICIES
+MEASUREMENTS_AND_POLICIES: Final = NodeChange.MEASUREMENTS | NodeChange.POLICIES
 
 
 def node_check(
@@ -239,7 +239,7 @@ def node_check(
     candidates: Candidates,
     stages: Collection[LifecycleStage] = tuple(LifecycleStage),
     members: FindMembers | None = None,
-    ignores: Change = Change.NOTHING,
+    ignores: NodeChange = NodeChange.NOTHING,
 ) -> Callable[[CheckNode], NodeCheck]:
     """Declares a check of the nodes in some lifecycle stages. It runs after each change for a node, except for the
     kinds of change that it `ignores`.

@@ -17,7 +17,7 @@ from controller.features.attention.fact_check import CheckContext
 from controller.features.attention.node_check import Fleet, Members, NodeCheck, Times
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.sources import NODE_CHECKS
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.ids import GROWTH_FRACTION
@@ -62,7 +62,7 @@ class Screening:
         """Whether no row waits, apart from those that the columns have yet to bring up to date."""
         return not (self._has_new_marks or len(self._backlog))
 
-    def mark(self, rows: Rows, change: Change = Change.FACTS) -> None:
+    def mark(self, rows: Rows, change: NodeChange = NodeChange.FACTS) -> None:
         """Notes a change for some rows. The checks that do not ignore it will run."""
         checks = [check for check in NODE_CHECKS if change not in check.ignores]
         self.mark_for(rows, checks)

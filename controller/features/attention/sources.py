@@ -19,7 +19,7 @@ from controller.features.attention.fact_check import (
 )
 from controller.features.attention.node_check import CheckedNode, History, NodeCheck
 from controller.fleet.attention.rules import AttentionLimits
-from controller.fleet.facts import Facts, authority_in, state_of
+from controller.fleet.facts import Facts, committed_state, get_authority_table
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
@@ -85,7 +85,7 @@ class FactSources:
         """Yields all sources except nodes and those of `of_authority`."""
         for name, tracker in self._trackers.items():
             yield from (f"{name}/{source}" for source in tracker.everything())
-        state = state_of(self._context.facts)
+        state = committed_state(self._context.facts)
         for domain in self._domains():
             for name, check in _SUBJECT_CHECKS.items():
                 for subject in state.subjects_of(domain, check.collection):
@@ -109,7 +109,7 @@ class FactSources:
         return f"{name}/{tracker.owner_of(target)}", tracker.evaluate(self._context, target)
 
     def _domains(self) -> list[str]:
-        return list(authority_in(self._context.facts).records)
+        return list(get_authority_table(self._context.facts).records)
 
     def _check_node(self, subject: str, checks: list[NodeCheck]) -> CheckResult:
         node_at = find_node(self._node_context.facts, subject)

@@ -25,7 +25,7 @@ from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTE
 from controller.fleet.enrollment.hardware import current_tpm_evidence
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import SingletonKind
-from controller.fleet.twin.fields import check_size, check_text, id_in_name
+from controller.fleet.twin.fields import check_size, check_text, parse_resource_id
 from controller.nodelink.attestation_results import baseline_message
 from controller.replica.node_rules import (
     current_freshness,
@@ -88,7 +88,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         self, request: attestation_pb2.AttestNodeRequest, caller: Caller
     ) -> attestation_pb2.AttestNodeResponse:
         """Demands a new statement from a node."""
-        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_text(request.reason, "reason")
         domain = resolve_write_domain(self._state, subject, caller)
 
@@ -109,7 +109,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
 
         Raises `InvalidField` without a reason, and `WrongState` if the policy forbids a value.
         """
-        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_digest(request.measurements_digest, "measurements_digest")
         check_text(request.reason, "reason")
         if not request.reason.strip():
@@ -150,7 +150,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         self, request: attestation_pb2.GetAttestationRequest, caller: Caller
     ) -> attestation_pb2.GetAttestationResponse:
         """Returns the attestation state of a node."""
-        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         domain = require_node(self._state, subject).home.domain
         now_ms = current_freshness(self._replica).now_ms
         return attestation_pb2.GetAttestationResponse(

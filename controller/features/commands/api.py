@@ -30,7 +30,7 @@ from controller.fleet.commands.messages import (
 )
 from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.facts import Facts, is_retired
-from controller.fleet.twin.fields import check_text, id_in_name
+from controller.fleet.twin.fields import check_text, parse_resource_id
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
@@ -177,7 +177,7 @@ class CommandService(ServicePart):
         self, request: command_pb2.CancelCommandRequest, caller: Caller
     ) -> command_pb2.CancelCommandResponse:
         """Asks to stop a command."""
-        command_id = id_in_name(request.name, "commands")
+        command_id = parse_resource_id(request.name, "commands")
         check_text(request.reason, "reason")
         _view(self._state, command_id)
 
@@ -213,7 +213,7 @@ class CommandService(ServicePart):
         self, request: command_pb2.GetCommandRequest, caller: Caller
     ) -> command_pb2.GetCommandResponse:
         """Returns one command."""
-        command = _view(self._state, id_in_name(request.name, "commands"))
+        command = _view(self._state, parse_resource_id(request.name, "commands"))
         self._add_waits(command, self._replica.authorizer.sees(caller))
         return command_pb2.GetCommandResponse(command=command)
 
@@ -239,7 +239,7 @@ class CommandService(ServicePart):
         self, request: command_pb2.ListDeliveriesRequest, caller: Caller
     ) -> command_pb2.ListDeliveriesResponse:
         """Returns a page of deliveries. Raises `NotFound` if the command is unknown."""
-        command_id = id_in_name(request.name, "commands")
+        command_id = parse_resource_id(request.name, "commands")
         targets = {each.node: each for each in list_targets(self._state, command_id)}
         if not targets:
             raise _not_found(command_id)
@@ -265,7 +265,7 @@ class CommandService(ServicePart):
 
         An indeterminate delivery keeps the stream open until the command expires, because a late result can resolve it.
         """
-        replica, command_id = self._replica, id_in_name(request.name, "commands")
+        replica, command_id = self._replica, parse_resource_id(request.name, "commands")
         command = _view(self._state, command_id)
         target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
         view = _DeliveryView(self._state, command_id)

@@ -11,9 +11,9 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare, resource_blocker
 from controller.fleet.assignment.membership import reassigning
-from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
+from controller.fleet.facts import Facts, committed_state, get_conflict_ledger, home_of, timestamp
 from controller.fleet.twin.domain import is_known_domain
-from controller.fleet.twin.fields import id_in_name
+from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import (
     check_etag,
 )
@@ -64,7 +64,7 @@ class ConflictService(ServicePart):
             facts = await conflicts_at(self._replica, covers, parse_as_of_time_ms(request))
         newest_first = sorted(
             f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
-            for conflict_id, (key, write) in conflicts_in(facts).recorded.items()
+            for conflict_id, (key, write) in get_conflict_ledger(facts).recorded.items()
             if covers(key.domain)
             and (not request.states or _state(facts, conflict_id) in request.states)
         )
@@ -200,7 +200,7 @@ class ConflictService(ServicePart):
             )
 
     def _recorded(self, name: str) -> tuple[str, Key]:
-        conflict_id = id_in_name(name, "conflicts")
+        conflict_id = parse_resource_id(name, "conflicts")
         entry = self._state.conflicts.recorded.get(conflict_id)
         if entry is None:
             raise NotFound(f"{name} is not recorded here", subject=name)
@@ -270,7 +270,7 @@ class _View:
 
 
 def _state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
-    conflicts = conflicts_in(facts)
+    conflicts = get_conflict_ledger(facts)
     key, _ = conflicts.recorded[conflict_id]
     is_open = conflicts.open_keys.get(key) == conflict_id
     return conflict_pb2.CONFLICT_STATE_OPEN if is_open else conflict_pb2.CONFLICT_STATE_RESOLVED
@@ -278,7 +278,7 @@ def _state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
 
 def conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
     """Returns a recorded conflict as clients see it."""
-    key, write = conflicts_in(facts).recorded[conflict_id]
+    key, write = get_conflict_ledger(facts).recorded[conflict_id]
     has_own_name = key.subject.startswith(("nodes/", "domains/"))
     conflict = conflict_pb2.Conflict(
         name=f"conflicts/{conflict_id}",
@@ -291,7 +291,7 @@ def conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
     values = list(write.body_as(CONFLICT).siblings)
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or a transfer may have turned the winner since the record was written.
-        rank = state_of(facts).rank
+        rank = committed_state(facts).rank
         values = conflict_values(key, conflicting_writes(key, facts.siblings(key), rank), rank)
     conflict.values.extend(_value(facts, key, each) for each in values)
     if reason := recorded_win_reason(values):
@@ -331,10 +331,10 @@ def _is_write_of(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
 
 def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
     """Returns the concurrent values of an open conflict. Raises `WrongState` if the conflict is resolved."""
-    values = conflicting_writes(key, facts.siblings(key), state_of(facts).rank)
+    values = conflicting_writes(key, facts.siblings(key), committed_state(facts).rank)
     if values and compute_conflict_id(key, tuple(each.dot for each in values)) == conflict_id:
         return values
-    newer = state_of(facts).conflicts.open_keys.get(key) if values else None
+    newer = committed_state(facts).conflicts.open_keys.get(key) if values else None
     next_step = (
         f"see conflicts/{newer}, which has more values" if newer else "write it anew instead"
     )
@@ -347,7 +347,7 @@ def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
 
 def _check_etag(facts: Facts, key: Key, expected: str) -> None:
     siblings = facts.siblings(key)
-    etag = compute_etag(siblings, pick_winner(key, siblings, state_of(facts).rank))
+    etag = compute_etag(siblings, pick_winner(key, siblings, committed_state(facts).rank))
     check_etag(expected, etag, f"{key.subject} {key.aspect}")
 
 

@@ -20,7 +20,7 @@ from controller.fleet.audit.changes import changes_between, truncate_value
 from controller.fleet.facts import Facts, exists, home_of
 from controller.fleet.three_way_merge import Document, Path, merge_documents
 from controller.fleet.twin.fields import (
-    accept_desired_state,
+    check_desired_state,
     check_domain_spec,
     check_labels,
     check_node_spec,
@@ -57,7 +57,7 @@ MAX_LISTED: Final = 100
 #: one side's role combined with the other side's members would grant access that nobody approved.
 _VALIDATORS: Final[dict[Aspect, Callable[[Any], None]]] = {
     NODE_SPEC: check_node_spec,
-    DESIRED_STATE: accept_desired_state,
+    DESIRED_STATE: check_desired_state,
     POLICY: check_policy_spec,
     DOMAIN_SPEC: check_domain_spec,
 }

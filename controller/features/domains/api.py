@@ -29,7 +29,7 @@ from controller.features.domains.node_counts import NodeCountRecorder, NodeCount
 from controller.features.domains.summaries import Summaries
 from controller.features.nodes.reads import fill_freshness
 from controller.fleet.desired.effective import policies_on_path
-from controller.fleet.facts import Facts, authority_in, state_of, timestamp
+from controller.fleet.facts import Facts, committed_state, get_authority_table, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
     authority_etag,
@@ -39,8 +39,8 @@ from controller.fleet.twin.domain import (
     is_known_domain,
     tree_sort_key,
 )
-from controller.fleet.twin.field_masks import apply_update_mask, masks_below
-from controller.fleet.twin.fields import check_domain_spec, check_id, check_text, id_in_name
+from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
+from controller.fleet.twin.fields import check_domain_spec, check_id, check_text, parse_resource_id
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import (
     DomainSummaries,
@@ -92,7 +92,7 @@ class DomainReader:
 
     def show(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired, not known, or has no node of the filter."""
-        if domain not in authority_in(self.facts).records or not is_known_domain(
+        if domain not in get_authority_table(self.facts).records or not is_known_domain(
             self.facts, domain
         ):
             return None
@@ -101,7 +101,7 @@ class DomainReader:
             if self.summaries.is_filtered_out(domain):
                 return None
             self.summaries.fill(resource)
-        lag = self.lags.get(controller_of(state_of(self.facts), domain))
+        lag = self.lags.get(controller_of(committed_state(self.facts), domain))
         if lag is not None:
             resource.lag.CopyFrom(lag_message(lag))
         usual = self.usual.get(domain)
@@ -112,7 +112,7 @@ class DomainReader:
 
     def show_retired(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a retired domain, or None for any other."""
-        is_shown = domain in authority_in(self.facts).retired
+        is_shown = domain in get_authority_table(self.facts).retired
         return compose_domain(self.facts, domain, self.freshness) if is_shown else None
 
     def computed(self, domain: str) -> tuple[object, ...]:
@@ -211,7 +211,7 @@ class DomainMethods(ServicePart):
         self, request: domain_pb2.GetDomainRequest, caller: Caller
     ) -> domain_pb2.GetDomainResponse:
         """Returns one domain, also a retired one. Raises `NotFound` if it is deleted or unknown."""
-        domain = id_in_name(request.name, "domains")
+        domain = parse_resource_id(request.name, "domains")
         reader = await self._reader(request, [domain], caller)
         if (retired := reader.show_retired(domain)) is not None:
             return domain_pb2.GetDomainResponse(domain=retired)
@@ -318,9 +318,9 @@ class DomainMethods(ServicePart):
     ) -> domain_pb2.UpdateDomainResponse:
         """Changes the declared description of a domain."""
         changed = request.domain
-        domain = id_in_name(changed.name, "domains")
+        domain = parse_resource_id(changed.name, "domains")
         check_domain(self._state, domain)
-        mask = masks_below(request, changed, "spec")["spec"]
+        mask = split_update_mask(request, changed, "spec")["spec"]
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
@@ -350,7 +350,7 @@ class DomainMethods(ServicePart):
         self, request: domain_pb2.DeleteDomainRequest, caller: Caller
     ) -> domain_pb2.DeleteDomainResponse:
         """Deletes a domain, and retires it if it has a controller. Raises `WrongState` for the root domain."""
-        domain = id_in_name(request.name, "domains")
+        domain = parse_resource_id(request.name, "domains")
         check_text(request.reason, "reason")
         record = self._state.authority.records.get(domain)
         if record is None:
@@ -449,7 +449,7 @@ def check_new_spec(spec: domain_pb2.DomainSpec) -> None:
 def require_new(facts: Facts, domain: str, parent: str) -> None:
     """Raises `AlreadyExists` unless the id `domain` is free for a new child of `parent`."""
     subject = f"domains/{domain}"
-    state = state_of(facts)
+    state = committed_state(facts)
     is_taken = state.authority.record_of(domain) is not None or domains_with_collision(
         state, subject
     )

@@ -8,7 +8,7 @@ from typing import Any
 
 from controller.auth.caller import Caller
 from controller.fleet.connectivity.schedule import MAX_INTERVAL_S
-from controller.fleet.facts import Facts, some_of, timestamp
+from controller.fleet.facts import Facts, summarize_names, timestamp
 from controller.fleet.twin.domain import (
     authority_etag,
     compose_domain,
@@ -16,7 +16,7 @@ from controller.fleet.twin.domain import (
     is_known_domain,
     nodes_in,
 )
-from controller.fleet.twin.fields import check_id, check_text, id_in_name
+from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
 from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, current_freshness
 from controller.replica.replica import Replica
@@ -79,7 +79,7 @@ class Governance(ServicePart):
         self, request: domain_pb2.RetireDomainRequest, caller: Caller
     ) -> domain_pb2.RetireDomainResponse:
         """Retires a domain, also a deleted one. Raises `InvalidField`, `NotFound` and `WrongState`."""
-        domain, table = id_in_name(request.name, "domains"), self._state.authority
+        domain, table = parse_resource_id(request.name, "domains"), self._state.authority
         check_text(request.reason, "reason")
         if not request.reason:
             raise InvalidField("reason", "is required: the site is told it, if it comes back")
@@ -97,7 +97,7 @@ class Governance(ServicePart):
             below = [d for d in table.subtree_of(domain)[1:] if is_known_domain(self._state, d)]
             if below and not request.include_subtree:
                 raise WrongState(
-                    f"domain {domain} has domains below it: {some_of(below, MAX_DOMAINS_NAMED)}",
+                    f"domain {domain} has domains below it: {summarize_names(below, MAX_DOMAINS_NAMED)}",
                     domain=domain,
                     next_step="move what is to stay, and add --subtree to retire the rest with it",
                 )

@@ -13,7 +13,7 @@ from controller.auth.roles import Role
 from controller.features.endorsement.entries import ImportCheck, NodeIndex
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.enrollment import hardware
-from controller.fleet.facts import Facts, authority_in, timestamp
+from controller.fleet.facts import Facts, get_authority_table, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
@@ -111,7 +111,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
     ) -> None:
         """Adds whether the TPM has enrolled."""
         node_at = find_node(facts, f"nodes/{resource.spec.node}", resource.domain)
-        if node_at and authority_in(facts).is_within(node_at.home.domain, resource.domain):
+        if node_at and get_authority_table(facts).is_within(node_at.home.domain, resource.domain):
             binding = read_active_binding(facts, node_at.home.domain, node_at.node_id)
             if binding and binding.endorsement_key == resource.spec.fingerprint:
                 resource.enroll_time.CopyFrom(binding.time)

@@ -14,7 +14,7 @@ from controller.fleet.enrollment.hardware import (
     iter_listings,
     read_key_entry,
 )
-from controller.fleet.facts import Facts, authority_in, exists, home_of
+from controller.fleet.facts import Facts, exists, get_authority_table, home_of
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_node_spec
 from federation.errors import InvalidField, InvalidWrite, WrongState
@@ -100,7 +100,7 @@ class ImportCheck(NamedTuple):
         if home is None:
             return
         domain = home.domain
-        if enrolling_domain(facts, domain) != site or not authority_in(facts).is_within(
+        if enrolling_domain(facts, domain) != site or not get_authority_table(facts).is_within(
             domain, self.domain
         ):
             raise WrongState(

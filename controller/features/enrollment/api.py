@@ -23,7 +23,7 @@ from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.fleet.enrollment.errors import CaUnavailable, QueueFull
 from controller.fleet.enrollment.stages import EnrollmentStep, stage_at
-from controller.fleet.facts import Facts, domains_of, timestamp
+from controller.fleet.facts import Facts, subject_domains, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.set_back import restored_incarnation
 from controller.fleet.twin.fields import check_id, check_node_spec, check_text
@@ -156,7 +156,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             nonlocal is_decided_here
             now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
-            if spec.HasField("node_spec") and domains_of(context.proposal, f"nodes/{spec.node}"):
+            if spec.HasField("node_spec") and subject_domains(
+                context.proposal, f"nodes/{spec.node}"
+            ):
                 raise AlreadyExists(
                     f"node {spec.node} already exists, and a token sets attributes only on new nodes",
                     subject=f"nodes/{spec.node}",

@@ -42,7 +42,7 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
-from controller.fleet.facts import domains_of, home_of, resource_name
+from controller.fleet.facts import home_of, resource_name, subject_domains
 from controller.fleet.twin.fields import check_id
 from controller.nodelink.agent_keys import draft_tpm_release
 from controller.pki.issuing import Issuer
@@ -304,7 +304,7 @@ class JoinService(ServicePart):
         name, wait until an operator declares that node, and then receive its secrets.
         """
         domain, subject = self._own_domain, f"nodes/{newcomer.node}"
-        if domains_of(proposal, subject):
+        if subject_domains(proposal, subject):
             return
         check_can_create_nodes(self._replica)
         principal, mark = f"token:{newcomer.token.id}", proposal.mark()

@@ -21,10 +21,10 @@ from controller.fleet.edges import (
     declared_edge,
     load_declared_edges,
 )
-from controller.fleet.facts import Facts, home_of, state_of
+from controller.fleet.facts import Facts, committed_state, home_of
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_relationship
-from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
+from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
@@ -92,7 +92,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         return (
             (not request.types or spec.type in request.types)
             and set(request.tags) <= set(spec.tags)
-            and (not request.vertex or request.vertex in ends_of(spec))
+            and (not request.vertex or request.vertex in edge_endpoints(spec))
         )
 
     def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
@@ -219,7 +219,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
 
 def generated_id(spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the id of an edge that was declared without one. It depends only on the ends and the type."""
-    start, end = ends_of(spec)
+    start, end = edge_endpoints(spec)
     preimage = f"{start}\0{end}\0{spec.type}".encode()
     return f"r-{hashlib.sha256(preimage).hexdigest()[:GENERATED_ID_DIGITS]}"
 
@@ -233,4 +233,4 @@ def _owning_domain(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
             f"{error}; name the domain that holds both ends, or ask the controller of one above them",
             **error.metadata,
         ) from error
-    return common_ancestor(state_of(facts).authority, one, other)
+    return common_ancestor(committed_state(facts).authority, one, other)

@@ -14,7 +14,15 @@ import numpy as np
 from controller.features.graph.health import DELIVERY, WITH_HEALTH, Condition, fill_health
 from controller.features.graph.reads import GraphReads
 from controller.fleet.facts import set_time
-from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, Edge, EdgeType, id_of, named
+from controller.fleet.vertices import (
+    CONTROLLERS,
+    DOMAINS,
+    NODES,
+    Edge,
+    EdgeType,
+    make_vertex_name,
+    parse_vertex_id,
+)
 from controller.readmodel.grouping import Grouping
 from controller.rpc.paging import PageBudget
 from controller.rpc.selection import NodeSelection
@@ -83,7 +91,7 @@ class GroupedGraph:
         if end in self.vertices or not end.startswith(f"{NODES}/"):
             return end
         columns = self._nodes.columns
-        row = columns.ids.row_of(id_of(end))
+        row = columns.ids.row_of(parse_vertex_id(end))
         if row is not None and self._nodes.mask[row]:
             group = Group(
                 *(columns.values[c].values[columns.column(c)[row]] for c in Group._fields)
@@ -91,11 +99,11 @@ class GroupedGraph:
             if group.name in self.vertices:
                 return group.name
         domain = self.surroundings.domain_of(end)
-        return named(DOMAINS, domain) if domain else end
+        return make_vertex_name(DOMAINS, domain) if domain else end
 
     def _add_domains(self, domains: Sequence[str]) -> None:
         for domain in domains:
-            vertex = named(DOMAINS, domain)
+            vertex = make_vertex_name(DOMAINS, domain)
             if not self.surroundings.exists(vertex):  # It was made after a past time.
                 continue
             self._add_vertex(vertex)
@@ -103,9 +111,9 @@ class GroupedGraph:
                 self._add_edge(edge, Counter())
             serving, controller = self.surroundings.serving_controller_of(domain)
             if serving == domain:
-                self._add_with_uplink(named(CONTROLLERS, controller))
+                self._add_with_uplink(make_vertex_name(CONTROLLERS, controller))
             elif controller:
-                self._add_vertex(named(CONTROLLERS, controller))
+                self._add_vertex(make_vertex_name(CONTROLLERS, controller))
 
     def _add_with_uplink(self, vertex: str) -> None:
         self._add_vertex(vertex)
@@ -131,7 +139,11 @@ class GroupedGraph:
                 tests = (g.condition(v or None) for g, v in zip(_GROUPINGS, group, strict=True))
                 nodes.filter = " AND ".join((*tests, "NOT kind = RELAY"))
             controller = self.surroundings.serving_controller_of(group.domain)[1]
-            above = named(NODES, group.relay) if group.relay else named(CONTROLLERS, controller)
+            above = (
+                make_vertex_name(NODES, group.relay)
+                if group.relay
+                else make_vertex_name(CONTROLLERS, controller)
+            )
             conditions: Counter[Condition] = Counter()
             for mode, count in modes.items():
                 nodes.modes.add(mode=mode, node_count=count)
@@ -162,9 +174,11 @@ class GroupedGraph:
 
     def _touching(self, domains: Sequence[str]) -> Iterator[Edge]:
         declared, columns = self.surroundings.declared, self._nodes.columns
-        ids = [id_of(each) for each in declared.vertices() if each.startswith(f"{NODES}/")]
+        ids = [
+            parse_vertex_id(each) for each in declared.vertices() if each.startswith(f"{NODES}/")
+        ]
         rows = columns.ids.rows_of(ids).astype(np.int64)
-        inside = {named(DOMAINS, domain) for domain in domains}
+        inside = {make_vertex_name(DOMAINS, domain) for domain in domains}
         inside.update(columns.subjects(rows[self._nodes.mask[rows]]))
         for vertex in sorted(inside):
             yield from declared.out_of(vertex)

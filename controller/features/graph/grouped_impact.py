@@ -13,7 +13,7 @@ from functools import partial
 from controller.features.graph.grouped import GroupedGraph
 from controller.features.graph.reads import LOSABLE, MAX_DEPTH, passes_on
 from controller.features.graph.traversal import Affected, affected_by
-from controller.fleet.vertices import DOMAINS, NODES, Edge, EdgeType, named
+from controller.fleet.vertices import DOMAINS, NODES, Edge, EdgeType, make_vertex_name
 from souverix.v1 import graph_pb2
 
 
@@ -28,7 +28,9 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     uplinks = graph.uplinks | {node: graph.uplinks[group] for node, group in group_of.items()}
     failing = graph.surroundings.within(vertex)
     failing |= {
-        name for name, each in graph.vertices.items() if named(DOMAINS, each.domain) in failing
+        name
+        for name, each in graph.vertices.items()
+        if make_vertex_name(DOMAINS, each.domain) in failing
     }
     failing |= {node for node, group in group_of.items() if group in failing}
     affected = list(_affected(graph, failing, uplinks))

@@ -13,10 +13,16 @@ from typing import NamedTuple
 from controller.features.graph.surroundings import Surroundings
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import declaring_domain
-from controller.fleet.facts import Facts, authority_in, domains_of, state_of, timestamp
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    get_authority_table,
+    subject_domains,
+    timestamp,
+)
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import Hop
-from controller.fleet.vertices import CONTROLLERS, NODES, Edge, EdgeType, id_of
+from controller.fleet.vertices import CONTROLLERS, NODES, Edge, EdgeType, parse_vertex_id
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from souverix.v1 import graph_pb2, lifecycle_pb2, node_pb2
 
@@ -84,21 +90,23 @@ class EdgeEvaluator:
                 return Condition(Health.UNKNOWN, f"the id of {end} has an owner elsewhere")
             return worst(self._end(edge, edge.start), self._end(edge, edge.end))
         if edge.start.startswith(f"{CONTROLLERS}/"):
-            return self._session(id_of(edge.start), id_of(edge.end))
+            return self._session(parse_vertex_id(edge.start), parse_vertex_id(edge.end))
         return self._delivery(edge.start)
 
     # The ends of declared edges.
 
     def _end(self, edge: Edge, vertex: str) -> Condition:
         if not self.surroundings.exists(vertex):
-            is_from_above = not authority_in(self.facts).is_within(
+            is_from_above = not get_authority_table(self.facts).is_within(
                 declaring_domain(edge), self.freshness.own_domain
             )
-            if is_from_above and not domains_of(self.facts, vertex):  # It may be a neighbour's.
+            if is_from_above and not subject_domains(
+                self.facts, vertex
+            ):  # It may be a neighbour's.
                 return Condition(Health.UNKNOWN, f"{vertex} is not known here")
             return Condition(Health.DOWN, f"{vertex} is deleted, or not known here")
         if not vertex.startswith(f"{NODES}/"):
-            return self._unreachable_condition(vertex, id_of(vertex)) or FINE
+            return self._unreachable_condition(vertex, parse_vertex_id(vertex)) or FINE
         domain = self.surroundings.domain_of(vertex)
         phase = LIFECYCLE.read(self.facts, domain, vertex)
         if phase is not None and phase.phase in _OUT_OF_SERVICE:
@@ -139,10 +147,10 @@ class EdgeEvaluator:
 
     def _session(self, child: str, parent: str) -> Condition:
         """Returns the condition of a session between controllers, as seen by the end that is nearer to here."""
-        me = state_of(self.facts).controller
+        me = committed_state(self.facts).controller
         domain = self.surroundings.domain_of(f"{CONTROLLERS}/{child}")
         above = self.surroundings.domain_of(f"{CONTROLLERS}/{parent}")
-        below_here = authority_in(self.facts).is_within(above, self.freshness.own_domain)
+        below_here = get_authority_table(self.facts).is_within(above, self.freshness.own_domain)
         near, far = (parent, child) if below_here else (child, parent)
         if near != me:
             unreachable = self._unreachable_condition(

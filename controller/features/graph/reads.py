@@ -32,8 +32,8 @@ from controller.fleet.vertices import (
     Edge,
     EdgeType,
     VertexKind,
-    id_of,
-    named,
+    make_vertex_name,
+    parse_vertex_id,
 )
 from controller.rpc.paging import Page, PageBudget, invalid_token_error, parse_page
 from controller.rpc.selection import NodeSelection
@@ -129,7 +129,7 @@ class GraphReads:
 
     def _neighborhood(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Neighborhood, bool]:
         """Returns what is around the requested root, and whether there is more."""
-        root = request.root or named(DOMAINS, self._freshness.own_domain)
+        root = request.root or make_vertex_name(DOMAINS, self._freshness.own_domain)
         self._require(root, "root")
         depth = _bounded(request.depth, DEFAULT_DEPTH, MAX_DEPTH, "depth")
         types = _types(request.edge_types, tuple(EdgeType))
@@ -247,11 +247,11 @@ class GraphReads:
         elif collection == CONTROLLERS:
             message.mode = controller_mode(message.domain, self._freshness)
         elif collection == DOMAINS:
-            spec = DOMAIN_SPEC.read(self._facts, id_of(vertex), vertex)
+            spec = DOMAIN_SPEC.read(self._facts, parse_vertex_id(vertex), vertex)
             if spec is not None:
                 message.display_name = spec.display_name
                 message.domain_kind = spec.kind
-        lives_in = id_of(vertex) if collection == DOMAINS else message.domain
+        lives_in = parse_vertex_id(vertex) if collection == DOMAINS else message.domain
         since_ms = self._freshness.unreachable_since_ms(lives_in)
         if since_ms is not None:
             message.unreachable_since_time.CopyFrom(timestamp(since_ms))
@@ -283,7 +283,8 @@ class GraphReads:
     def _fill_as_of(self, reply: Any, vertices: Iterable[str]) -> None:
         surroundings = self.surroundings
         domains = {
-            id_of(v) if v.startswith(f"{DOMAINS}/") else surroundings.domain_of(v) for v in vertices
+            parse_vertex_id(v) if v.startswith(f"{DOMAINS}/") else surroundings.domain_of(v)
+            for v in vertices
         }
         oldest = self._freshness.oldest(domain for domain in domains if domain)
         if oldest is not None:

@@ -12,7 +12,7 @@ from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
 from controller.fleet.edges import DeclaredEdges, declaring_domain
-from controller.fleet.facts import Facts, authority_in, domains_of, state_of
+from controller.fleet.facts import Facts, committed_state, get_authority_table, subject_domains
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.vertices import (
@@ -24,8 +24,8 @@ from controller.fleet.vertices import (
     Edge,
     EdgeType,
     VertexKind,
-    id_of,
-    named,
+    make_vertex_name,
+    parse_vertex_id,
 )
 from federation.events.aspects import LINK_STATE, NODE_SPEC
 from souverix.v1 import node_pb2
@@ -49,7 +49,7 @@ class Surroundings:
     def __init__(self, facts: Facts, declared: DeclaredEdges, sees: Callable[[str], bool]) -> None:
         self._sees = cache(sees)
         self._facts = facts
-        self._authority = authority_in(facts)
+        self._authority = get_authority_table(facts)
         self.declared = declared
         records = self._authority.records
         self._children: dict[str, list[str]] = {}
@@ -143,7 +143,7 @@ class Surroundings:
         if EdgeType.TRUST in types:
             trust_domain = self._trusting(collection, vertex_id)
             if trust_domain:
-                yield Edge(vertex, named(TRUST_DOMAINS, trust_domain), EdgeType.TRUST)
+                yield Edge(vertex, make_vertex_name(TRUST_DOMAINS, trust_domain), EdgeType.TRUST)
 
     def into(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that end at a vertex."""
@@ -153,7 +153,7 @@ class Surroundings:
             holders = self._served.get(vertex_id, ()) if collection == CONTROLLERS else ()
             for holder in sorted(holders) or [self.domain_of(vertex)]:
                 if holder:
-                    yield Edge(named(DOMAINS, holder), vertex, EdgeType.CONTAINS)
+                    yield Edge(make_vertex_name(DOMAINS, holder), vertex, EdgeType.CONTAINS)
         if EdgeType.CONTROL in types:
             for below in self._controls(vertex, collection, vertex_id):
                 yield Edge(below, vertex, EdgeType.CONTROL)
@@ -177,7 +177,7 @@ class Surroundings:
         """
         holder = declaring_domain(edge)
         for end in (edge.start, edge.end):
-            domains = domains_of(self._facts, end)
+            domains = subject_domains(self._facts, end)
             if domains and not any(self._authority.is_within(each, holder) for each in domains):
                 return end
         return ""
@@ -185,9 +185,9 @@ class Surroundings:
     def _contents(self, vertex: str, domain: str) -> Iterator[Edge]:
         record = self._authority.records.get(domain)
         if record is not None and record.controller:
-            yield Edge(vertex, named(CONTROLLERS, record.controller), EdgeType.CONTAINS)
+            yield Edge(vertex, make_vertex_name(CONTROLLERS, record.controller), EdgeType.CONTAINS)
         for child in self._domains_below(domain):
-            yield Edge(vertex, named(DOMAINS, child), EdgeType.CONTAINS)
+            yield Edge(vertex, make_vertex_name(DOMAINS, child), EdgeType.CONTAINS)
         for node_at in self.nodes_in(domain):
             yield Edge(vertex, node_at.subject, EdgeType.CONTAINS)
 
@@ -195,7 +195,9 @@ class Surroundings:
         """Yields the nodes that live in a domain, sorted by id, up to `MAX_NODES_READ`."""
         if not self._sees(domain):
             return
-        subjects = nsmallest(MAX_NODES_READ + 1, state_of(self._facts).subjects_of(domain, NODES))
+        subjects = nsmallest(
+            MAX_NODES_READ + 1, committed_state(self._facts).subjects_of(domain, NODES)
+        )
         if len(subjects) > MAX_NODES_READ:
             self.truncated = True
             subjects.pop()
@@ -221,13 +223,13 @@ class Surroundings:
                 return ""
             relay = self.relay_of(node_at)
             if relay and relay != vertex_id:
-                return named(NODES, relay)
+                return make_vertex_name(NODES, relay)
             controller = self.serving_controller_of(node_at.home.domain)[1]
-            return named(CONTROLLERS, controller) if controller else ""
+            return make_vertex_name(CONTROLLERS, controller) if controller else ""
         if collection == CONTROLLERS and vertex_id in self._served:
             record = self._authority.records[min(self._served[vertex_id])]
             above = self.serving_controller_of(record.parent)[1] if record.parent else ""
-            return named(CONTROLLERS, above) if above and above != vertex_id else ""
+            return make_vertex_name(CONTROLLERS, above) if above and above != vertex_id else ""
         return ""
 
     def _controls(self, vertex: str, collection: str, vertex_id: str) -> Iterator[str]:
@@ -248,7 +250,7 @@ class Surroundings:
         for child in self._controllers_below(domain):
             below = self._authority.records[child].controller
             if below != controller:
-                yield named(CONTROLLERS, below)
+                yield make_vertex_name(CONTROLLERS, below)
         for node_at in self._nodes_served_by(domain):
             if not self.relay_of(node_at):
                 yield node_at.subject
@@ -282,14 +284,14 @@ class Surroundings:
         return ""
 
     def _trusted_by(self, vertex: str, domain: str) -> Iterator[Edge]:
-        yield Edge(named(DOMAINS, domain), vertex, EdgeType.TRUST)
+        yield Edge(make_vertex_name(DOMAINS, domain), vertex, EdgeType.TRUST)
         queue = [domain]
         for current in queue:
             for child in self._domains_below(current):
                 if self._authority.records[child].controller:
-                    yield Edge(named(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
+                    yield Edge(make_vertex_name(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
                 else:
-                    yield Edge(named(DOMAINS, child), vertex, EdgeType.TRUST)
+                    yield Edge(make_vertex_name(DOMAINS, child), vertex, EdgeType.TRUST)
                     queue.append(child)
 
     def _is_relay(self, vertex: str) -> bool:
@@ -309,12 +311,15 @@ class Surroundings:
             return {vertex}
         table = self._authority
         failing = {vertex}
-        for domain in table.subtree_of(id_of(vertex)):
-            failing.add(named(DOMAINS, domain))
+        for domain in table.subtree_of(parse_vertex_id(vertex)):
+            failing.add(make_vertex_name(DOMAINS, domain))
             record = table.records.get(domain)
             if record is not None and record.controller:
-                failing.add(named(CONTROLLERS, record.controller))
+                failing.add(make_vertex_name(CONTROLLERS, record.controller))
         for end in self.declared.ends():
-            if end.startswith(f"{NODES}/") and named(DOMAINS, self.domain_of(end)) in failing:
+            if (
+                end.startswith(f"{NODES}/")
+                and make_vertex_name(DOMAINS, self.domain_of(end)) in failing
+            ):
                 failing.add(end)
         return failing

@@ -8,7 +8,7 @@ from itertools import islice
 from controller.fleet.assignment.record import assignment_of, in_progress
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import delivery_key, get_delivery_state
-from controller.fleet.facts import Facts, exists, some_of
+from controller.fleet.facts import Facts, exists, summarize_names
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.rollouts.runs import runs_in
 from controller.fleet.trust import trust_on_path
@@ -44,7 +44,7 @@ def blockers(
     table = state.authority
     if below := [each for each in table.children_of(source) if is_known_domain(state, each)]:
         yield (
-            f"{source} has the domains {some_of(below, MAX_NAMED)} below it, which cannot change their parent: move "
+            f"{source} has the domains {summarize_names(below, MAX_NAMED)} below it, which cannot change their parent: move "
             "their sites first, or place their nodes elsewhere and delete them"
         )
     if table.records[source].next_master:
@@ -52,14 +52,14 @@ def blockers(
     yield from rotations(state, source)
     for last in moves_in_domain(state, source):
         if last.successor == source and last.open_writers:
-            writers = some_of(last.open_writers, MAX_NAMED)
+            writers = summarize_names(last.open_writers, MAX_NAMED)
             yield f"{writers} may still write for {source} in {last.source}: wait for that move to close, or close it"
     if keeper := restricting_domain(state, OBSERVATIONS, source, reader):
         yield f"{keeper} keeps the observations of {source}, so they cannot be copied: lift its restricted_data first"
     if commands := list(_open_commands(state, source, now_ms)):
-        yield f"commands are not copied, and {some_of(commands, MAX_NAMED)} have not ended: wait, or cancel them"
+        yield f"commands are not copied, and {summarize_names(commands, MAX_NAMED)} have not ended: wait, or cancel them"
     if rollouts := sorted({*_open_rollouts(state, source, ancestor), *_updating(state, source)}):
-        yield f"rollouts are not copied, and {some_of(rollouts, MAX_NAMED)} have not ended: wait, or abort them"
+        yield f"rollouts are not copied, and {summarize_names(rollouts, MAX_NAMED)} have not ended: wait, or abort them"
 
 
 def arrivals(state: FederationState, domain: str) -> Iterator[str]:
@@ -105,7 +105,7 @@ def unable_to_follow(facts: Facts, domain: str, subjects: list[str]) -> Iterator
 def left_behind(nodes: list[str]) -> str:
     """Returns the blocker for the result of `unable_to_follow`."""
     return (
-        f"the agents of {some_of(nodes, MAX_NAMED)} would not follow: update them, and give them an enrollment address "
+        f"the agents of {summarize_names(nodes, MAX_NAMED)} would not follow: update them, and give them an enrollment address "
         "and a directory for their certificate; or delete these nodes"
     )
 

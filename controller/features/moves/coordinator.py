@@ -9,7 +9,7 @@ from controller.features.moves.blockers import MAX_NAMED
 from controller.features.moves.slices import over_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.facts import some_of
+from controller.fleet.facts import summarize_names
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.revisions.marks import exempted
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
@@ -92,7 +92,7 @@ class MoveCoordinator(Reconciler[int]):
             record = audit_pb2.AuditRecord(
                 action="move.late_writes_carried",
                 resource=f"domains/{move.successor}",
-                details={"source": move.source, "writers": some_of(writers, MAX_NAMED)},
+                details={"source": move.source, "writers": summarize_names(writers, MAX_NAMED)},
             )
             self.audit(proposal, move.ancestor, record)
         if after := moves.coordinate(proposal, move):

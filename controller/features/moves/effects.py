@@ -15,7 +15,7 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.domain_rules import domains_requiring_approval, path_to
 from controller.fleet.enrollment import tokens
-from controller.fleet.facts import Facts, exists, some_of
+from controller.fleet.facts import Facts, exists, summarize_names
 from controller.fleet.revisions.history import histories_along
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
 from federation.state.state import FederationState
@@ -95,7 +95,7 @@ def effects(
     for node, field, values in changes:
         nodes[f"{field} changes ({values})" if values else f"{field} changes"].append(node)
     for change, ids in sorted(nodes.items()):
-        yield f"{change} for {counted(len(ids), 'node')}: {some_of(sorted(ids), MAX_NAMED)}"
+        yield f"{change} for {counted(len(ids), 'node')}: {summarize_names(sorted(ids), MAX_NAMED)}"
     if not nodes:
         yield "the new parent's policies change the desired state of no node"
     table = state.authority
@@ -115,7 +115,7 @@ def _inherited(state: FederationState, domain: str) -> Iterator[str]:
     for collection, label in _INHERITED.items():
         subjects = (s for s in state.subjects_of(domain, collection) if exists(state, domain, s))
         if ids := sorted(subject.partition("/")[2] for subject in subjects):
-            yield f"{label} {some_of(ids, MAX_NAMED)}"
+            yield f"{label} {summarize_names(ids, MAX_NAMED)}"
     subject = f"domains/{domain}"
     if SUPPLY_POLICY.read(state, domain, subject) is not None:
         yield "its supply policy"

@@ -12,7 +12,7 @@ from controller.fleet.twin.component_views import (
     reported_versions,
 )
 from controller.fleet.twin.connectivity import fill_current_mode
-from controller.fleet.twin.field_masks import keep_masked
+from controller.fleet.twin.field_masks import apply_read_mask_in_place
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.node_summary import NodeSummary
@@ -40,7 +40,7 @@ BASIC_FIELDS = FieldMask(
 def keep_basic(node: node_pb2.Node) -> None:
     """Reduces a listed node to the BASIC view."""
     versions = reported_versions(node.spec.component_type, node.actual_state)
-    keep_masked(BASIC_FIELDS, node)
+    apply_read_mask_in_place(BASIC_FIELDS, node)
     _fill_reported_versions(node.actual_state, versions)
 
 

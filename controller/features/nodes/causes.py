@@ -18,7 +18,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.desired.sources import contributions_by_key, winning_contributions
 from controller.fleet.documents import Keys, is_within, leaf_paths
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
-from controller.fleet.facts import some_of
+from controller.fleet.facts import summarize_names
 
 #: Most keys that one note names. It is one line of a table.
 MAX_NAMED: Final = 5
@@ -82,7 +82,7 @@ def _causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iter
             continue
         won = (reason for winner, reason in reasons.values() if winner == source)
         if len(keys_of) > 1:
-            note = f"it decides {some_of(keys_of[source], MAX_NAMED)}"
+            note = f"it decides {summarize_names(keys_of[source], MAX_NAMED)}"
         else:
             note = next(won, "nothing else declares it")
         yield Cause(source, True, f"{field}: {note}")

@@ -12,7 +12,7 @@ import numpy as np
 from controller.auth.authorizer import DomainVisibility
 from controller.fleet.edges import declaring_domain
 from controller.fleet.twin.domain import is_known_domain
-from controller.fleet.vertices import NODES, id_of
+from controller.fleet.vertices import NODES, parse_vertex_id
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Mask
 from controller.replica.replica import Replica
@@ -56,7 +56,7 @@ async def members_of(replica: Replica, clusters: Iterable[str], sees: DomainVisi
                 await asyncio.sleep(0)
             if not sees(declaring_domain(edge)):
                 continue
-            member = id_of(edge.start)
+            member = parse_vertex_id(edge.start)
             if edge.start.startswith(f"{NODES}/"):
                 if (row := columns.ids.row_of(member)) is not None:
                     members.rows.append(row)

@@ -18,7 +18,7 @@ from controller.auth.caller import Caller
 from controller.features.nodes.periods import ORIGIN, Period
 from controller.features.nodes.reads import NodeSelection, snapshot_of
 from controller.features.nodes.timeline import SOURCES, PastNode, change_time, drift_events
-from controller.fleet.facts import domains_of, set_time, timestamp
+from controller.fleet.facts import set_time, subject_domains, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.replica.node_rules import current_freshness
@@ -114,7 +114,9 @@ class FleetEvents(ServicePart):
             subjects = await self._subjects(request, selection)
             search = _Search(self._replica, subjects, set(domains), kinds, first, start_ms)
         if request.node:  # Other domains say nothing about the age of its events.
-            domains = [*filter(selection.holds, domains_of(self._state, f"nodes/{request.node}"))]
+            domains = [
+                *filter(selection.holds, subject_domains(self._state, f"nodes/{request.node}"))
+            ]
         reply = self._empty_reply(domains, kinds)
         try:
             await search.fill(reply, page.size)
@@ -162,7 +164,7 @@ class FleetEvents(ServicePart):
             if request.filter:
                 raise InvalidField("filter", "cannot be combined with a node; remove one of them")
             subject = f"nodes/{check_id(request.node, 'node')}"
-            if not any(map(selection.holds, domains_of(state, subject))):
+            if not any(map(selection.holds, subject_domains(state, subject))):
                 raise NotFound(f"{subject} is not known in these domains", subject=subject)
             return [subject]
         if request.filter:
@@ -260,7 +262,7 @@ class _Search:
 
     async def _open(self, subject: str, time_ms: int) -> None:
         state, reader, governing = self._state, self._reader, self._governing
-        lived_in = domains_of(state, subject)
+        lived_in = subject_domains(state, subject)
         inside = [domain for domain in lived_in if domain in self.domains]
         if not inside:
             return

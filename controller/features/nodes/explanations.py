@@ -33,7 +33,7 @@ from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.component_views import (
     viewed_component,
 )
-from controller.fleet.twin.fields import id_in_name
+from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt
 from controller.readmodel.fields import BY_NAME
 from controller.replica.node_rules import current_freshness, require_node
@@ -127,7 +127,7 @@ class NodeExplanations(ServicePart):
         self, request: node_pb2.ExplainNodeRequest, caller: Caller
     ) -> node_pb2.ExplainNodeResponse:
         """Returns the events behind one field of a node. Raises `InvalidField` if the field is unknown or ambiguous."""
-        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         path = _path_of(request.field)
         state = self._replica.state
         node_at, freshness = require_node(state, subject), current_freshness(self._replica)

@@ -8,8 +8,8 @@ import math
 from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
-from controller.fleet.facts import domains_of, effective_ms, home_of, set_time
-from controller.fleet.twin.fields import id_in_name
+from controller.fleet.facts import effective_ms, home_of, set_time, subject_domains
+from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
 from controller.readmodel.lineage import EventRef, head_refs
 from controller.replica.node_rules import current_freshness, require_node
@@ -42,7 +42,7 @@ class NodeHistory(ServicePart):
 
         Raises `InvalidField` if the period or an aspect is invalid.
         """
-        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         page = parse_page(request)
         start_ms = request.start_time.ToMilliseconds()
         end_ms = request.end_time.ToMilliseconds() if request.HasField("end_time") else math.inf
@@ -141,7 +141,7 @@ def _newest(state: FederationState, subject: str, aspects: frozenset[str]) -> li
     """Returns the current events of a node, in every domain it lived in. The search for older events starts there."""
     return [
         ref
-        for domain in domains_of(state, subject)
+        for domain in subject_domains(state, subject)
         for aspect, siblings in state.table.peek(domain, subject).items()
         if aspect in aspects
         for ref in head_refs(Key(domain, subject, aspect), siblings)

@@ -22,7 +22,7 @@ from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
-from controller.fleet.facts import Facts, domains_of, home_of, set_duration, set_time
+from controller.fleet.facts import Facts, home_of, set_duration, set_time, subject_domains
 from controller.fleet.lifecycle.stages import (
     LifecycleStage,
     LifecycleTrigger,
@@ -44,9 +44,9 @@ from controller.fleet.twin.connectivity import (
     synced_ms,
 )
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.drift_delays import delays_of
-from controller.fleet.twin.field_masks import apply_read_mask, check_mask, keep_masked
-from controller.fleet.twin.fields import id_in_name
+from controller.fleet.twin.drift_delays import explain_delays
+from controller.fleet.twin.field_masks import apply_read_mask, apply_read_mask_in_place, check_mask
+from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import (
     HISTORY_ASPECTS,
@@ -93,7 +93,7 @@ class NodeReads(ServicePart):
         self, request: node_pb2.GetNodeRequest, caller: Caller
     ) -> node_pb2.GetNodeResponse:
         """Returns one node, now or as it was known at a past time."""
-        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         facts: Facts = self._replica.state
         freshness = current_freshness(self._replica)
@@ -189,7 +189,7 @@ class NodeReads(ServicePart):
                 sent_digests.pop(step.item, None)
                 view.explain_removal(reply, replica.authorizer.sees(caller))
             elif request.read_mask.paths and not reply.bookmark:
-                keep_masked(request.read_mask, reply.changed)
+                apply_read_mask_in_place(request.read_mask, reply.changed)
                 # Leave out changes that the mask hides.
                 digest = hash(reply.changed.SerializeToString(deterministic=True))
                 if sent_digests.get(step.item) == digest:
@@ -246,7 +246,7 @@ def whole_node(
         until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
-        node.drift.delays.extend(delays_of(drift))
+        node.drift.delays.extend(explain_delays(drift))
         pending_updates(drift).fill(node)
     fill_last_known_good(node, ACTUAL_STATE.read(facts, node.domain, subject), supply_policy)
     return node
@@ -377,7 +377,7 @@ class _NodePage:
                     node.trust.key_storage = summary.key_storage  # type: ignore[assignment]
             else:
                 continue
-            keep_masked(self._read_mask, node)
+            apply_read_mask_in_place(self._read_mask, node)
             if not budget.try_add(node):
                 del reply.nodes[-1]
                 reply.next_page_token = self._token_after(snapshot, rows[number - 1])
@@ -426,7 +426,7 @@ class _NodeView:
 
     def keys(self, item: str) -> Iterator[Key]:
         """Yields the keys of the node, in every domain it lived in, and of the policies that may govern it."""
-        for domain in domains_of(self._state, item):
+        for domain in subject_domains(self._state, item):
             for aspect in NODE_ASPECTS:
                 yield Key(domain, item, aspect)
             for ancestor in self._state.authority.path_of(domain) or (domain,):

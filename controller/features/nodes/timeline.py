@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.facts import Facts, some_of, timestamp
+from controller.fleet.facts import Facts, summarize_names, timestamp
 from controller.fleet.lifecycle.updates import display_lifecycle, format_update
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt
@@ -88,7 +88,9 @@ def drift_events(old: NodeDrift | None, new: NodeDrift) -> Iterator[TimelineEven
         previous_state=enum_name(drift_pb2.DriftState.DESCRIPTOR, before),
         state=enum_name(drift_pb2.DriftState.DESCRIPTOR, new.state),
         text="; ".join(
-            f"{word}: {some_of(names, MAX_NAMED)}" for word, names in fields.items() if names
+            f"{word}: {summarize_names(names, MAX_NAMED)}"
+            for word, names in fields.items()
+            if names
         ),
     )
 

@@ -13,13 +13,13 @@ from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.field_masks import apply_update_mask, masks_below
+from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
 from controller.fleet.twin.fields import (
-    accept_desired_state,
+    check_desired_state,
     check_id,
     check_node_spec,
     check_text,
-    id_in_name,
+    parse_resource_id,
 )
 from controller.fleet.twin.node import NodeAt, fill_node, find_node, node_etag
 from controller.replica.node_rules import (
@@ -193,7 +193,7 @@ def creation_of(
     desired = None
     if request.HasField("desired_state"):
         desired = request.desired_state
-        accept_desired_state(desired)
+        check_desired_state(desired)
     subject = f"nodes/{node_id}"
     check_not_retired(replica.state, subject, domain)
     # If the request is forwarded, the other controller must create the same node.
@@ -209,7 +209,7 @@ def creation_of(
 def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller) -> NodeWrite:
     """Returns the update of a node. Raises `InvalidWrite`, `NotFound`."""
     node, desired = request.node, request.node.desired_state
-    masks = masks_below(request, node, "spec", "desired_state")
+    masks = split_update_mask(request, node, "spec", "desired_state")
     spec_mask, desired_mask = masks.get("spec"), masks.get("desired_state")
     if desired_mask is not None:
         if "target_version" in desired_mask.paths:
@@ -217,7 +217,7 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
                 "update_mask",
                 "names 'desired_state.target_version', which is read-only; update desired_state.components",
             )
-        accept_desired_state(desired)
+        check_desired_state(desired)
 
     def decide(context: WriteContext, node_at: NodeAt) -> None:
         domain, subject = node_at.home.domain, node_at.subject
@@ -241,7 +241,7 @@ def change_of(
 ) -> NodeWrite:
     """Returns a write of an existing node, which must have the requested etag. Raises `InvalidWrite`, `NotFound`."""
     resource = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
-    subject = f"nodes/{id_in_name(resource.name, 'nodes')}"
+    subject = f"nodes/{parse_resource_id(resource.name, 'nodes')}"
     # A repeated request goes to the domain of the first one: the node may be deleted or moved since.
     earlier = replica.state.requests.get((caller.principal, request.request_id))
     domain = (

@@ -14,7 +14,7 @@ from controller.features.outages.history import LinkHistory
 from controller.features.outages.periods import NEVER, Period, events_in, has_delayed
 from controller.features.peers.api import ControllerService
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import id_in_name
+from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, invalid_token_error, paginate, parse_page
@@ -106,7 +106,7 @@ class OutageService(ServicePart):
         return reply
 
     def _domain_in(self, name: str) -> str:
-        domain = id_in_name(name, "domains")
+        domain = parse_resource_id(name, "domains")
         check_domain(self._state, domain)
         return domain
 

@@ -36,7 +36,7 @@ from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import history_of, policy_of_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_policy_spec, id_in_name
+from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import current_freshness, require_node
@@ -209,7 +209,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     ) -> policy_pb2.PreviewNodeResponse:
         """Returns what a node's templates would be filled from. Raises `AccessDenied`, `InvalidField`, `NotFound`."""
         state, authorizer = self._state, self._replica.authorizer
-        request.name = f"nodes/{id_in_name(request.name, 'nodes')}"
+        request.name = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         domain = require_node(state, request.name).home.domain
         if len(request.policies) > MAX_ASSUMED_POLICIES:
             raise InvalidField("policies", f"has more than {MAX_ASSUMED_POLICIES} entries")

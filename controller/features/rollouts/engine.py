@@ -40,7 +40,7 @@ from controller.fleet.assignment.record import Step, assignment_of, step_of
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.revisions import marks
 from controller.fleet.rollouts.runs import Run, run_of, runs_in
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
 from federation.events import aspects
@@ -91,7 +91,7 @@ class _Active(NamedTuple):
 
     nodes: RolloutNodes
     #: Which changes of any row in the domain wake the run. A node that is behind always does.
-    wakes_on: Change
+    wakes_on: NodeChange
 
 
 class Engine:
@@ -129,9 +129,9 @@ class Engine:
             dict.fromkeys([*runs, *(run for domain in domains for run in self._active[domain])])
         )
 
-    def note_rows(self, rows: Rows, change: Change) -> list[Run]:
+    def note_rows(self, rows: Rows, change: NodeChange) -> list[Run]:
         """Returns the runs that are affected by updated rows of the read model."""
-        if change is Change.MEASUREMENTS and not any(self._active.values()):
+        if change is NodeChange.MEASUREMENTS and not any(self._active.values()):
             return []
         columns, runs = self._live.columns, []
         codes = (columns.column(name, rows).tolist() for name in ("domain", "standings"))
@@ -140,7 +140,11 @@ class Engine:
             runs += [
                 run for run, each in self._active.get(domain, {}).items() if change & each.wakes_on
             ]
-            if standings_code and change is not Change.MEASUREMENTS and self.roles.drives(domain):
+            if (
+                standings_code
+                and change is not NodeChange.MEASUREMENTS
+                and self.roles.drives(domain)
+            ):
                 behind = policies_behind(columns.values["standings"].values[standings_code])
                 runs += [Run(domain, *each) for each in behind]
         return runs
@@ -379,19 +383,19 @@ def _expire(rollout: Rollout, before: RolloutRun, holder: str) -> Decision:
     return Decision(rollout, NextRun(record, promotes=True))
 
 
-def _wakes_on(rollout: Rollout, selection: Selection) -> Change:
+def _wakes_on(rollout: Rollout, selection: Selection) -> NodeChange:
     """Returns which row changes matter to an unfinished run. One that only waits for offline nodes needs none."""
-    is_behind, wakes_on = selection.flag("is_behind"), Change.NOTHING
+    is_behind, wakes_on = selection.flag("is_behind"), NodeChange.NOTHING
     if (
         rollout.job
         or not rollout.is_stable
         or (selection.in_state("deferred", "blocked") & ~is_behind).any()
     ):
-        wakes_on |= Change.FACTS
+        wakes_on |= NodeChange.FACTS
     deferred = selection.rows[selection.in_state("deferred") & is_behind]
     if len(deferred) and is_reachable(selection.snapshot, deferred).any():
-        wakes_on |= Change.MEASUREMENTS
-    return wakes_on | Change.POLICIES
+        wakes_on |= NodeChange.MEASUREMENTS
+    return wakes_on | NodeChange.POLICIES
 
 
 @lru_cache(256)

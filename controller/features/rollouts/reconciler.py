@@ -25,7 +25,7 @@ from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import MIN_GRACE_INTERVALS
 from controller.fleet.rollouts.runs import Run
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
 from controller.replica.journal import Journal
 from controller.replica.node_rules import current_freshness
@@ -127,7 +127,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         record = key.read(self.state)
         return record is not None and bool(record.has_completed)
 
-    def _note_rows(self, rows: Rows, change: Change) -> None:
+    def _note_rows(self, rows: Rows, change: NodeChange) -> None:
         self.queue.add_all(self._engine.note_rows(rows, change))
 
     async def reconcile(self, key: Run | str) -> ReconcileResult:

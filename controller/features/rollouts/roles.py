@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from controller.fleet.twin.hops import hops_between, is_kept_open
+from controller.fleet.twin.hops import hops_between, is_continuous_link
 from federation.state.state import FederationState
 
 
@@ -55,7 +55,7 @@ class Roles:
             return True
         tree = self._state.authority
         hops = hops_between(tree, tree.domain_served_by(self._controller) or "", domain)
-        return not all(is_kept_open(tree, hop) for hop in hops)
+        return not all(is_continuous_link(tree, hop) for hop in hops)
 
     def may_operate_isolated(self) -> bool:
         """Returns whether this controller's autonomy lets it change nodes while it stands in."""

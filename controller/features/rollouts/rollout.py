@@ -8,7 +8,7 @@ from typing import NamedTuple
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.desired.change_rules import ConstraintLevel, inherited_constraints
 from controller.fleet.domain_rules import domains_requiring_approval
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.revisions.history import PolicyHistory, history_of, policy_of_key
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
@@ -103,7 +103,9 @@ def restrictions_of(facts: Facts, rollout: Rollout, *, is_rollback: bool = False
 
 def why_unapproved_below(facts: Facts, run: Run) -> str:
     """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
-    for domain in domains_requiring_approval(facts, authority_in(facts).subtree_of(run.domain)[1:]):
+    for domain in domains_requiring_approval(
+        facts, get_authority_table(facts).subtree_of(run.domain)[1:]
+    ):
         if (rollout := rollout_of(facts, run._replace(domain=domain))) and rollout.unapproved:
             return rollout.unapproved
     return ""

@@ -29,7 +29,7 @@ from controller.features.rollouts.rollout import (
 )
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import why_unsafe
-from controller.fleet.facts import some_of
+from controller.fleet.facts import summarize_names
 from controller.fleet.rollouts.gates import why_changed, why_missing
 from controller.fleet.rollouts.runs import Run
 from controller.fleet.rollouts.strategy import aborts_on_failure, budget_of
@@ -236,7 +236,7 @@ def _stop_for_failures(
     if rollout.is_aborted or not (is_new and reason):
         return None
     if own.failed:
-        reason += f" ({some_of(own.failed, MAX_NAMED)} in {rollout.run.domain})"
+        reason += f" ({summarize_names(own.failed, MAX_NAMED)} in {rollout.run.domain})"
     if not (abort := aborts_on_failure(rollout.strategy)):
         reason += "; fix the cause and retry, abort, or resume to accept the failures"
     return Stop(f"{run.target}/{run.failures}/{run.failures_checksum}", reason, abort)

@@ -20,7 +20,7 @@ from controller.features.rollouts.run import mark_unreachable
 from controller.features.rollouts.states import HELD, Situation, state_in
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.assignment.rules import id_of
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.revisions.history import Revision
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, Run
 from controller.fleet.rollouts.strategy import budget_of
@@ -56,7 +56,7 @@ def status_of(
 
     `is_unreachable` says that the share's domain is disconnected.
     """
-    tree = authority_in(facts)
+    tree = get_authority_table(facts)
     is_known = run.domain in tree.records and tree.is_within(run.domain, run.owner)
     if not is_known or (rollout := rollout_of(facts, run)) is None:
         return None

@@ -22,7 +22,7 @@ from controller.features.rotation.phases import Step
 from controller.features.rotation.status import request_of, status_of
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.facts import Facts, optional_ms, some_of
+from controller.fleet.facts import Facts, optional_ms, summarize_names
 from controller.fleet.trust import (
     DomainTrust,
     audit_record,
@@ -155,7 +155,7 @@ class RotationService(ServicePart):
             count = (
                 stragglers.blocking_count + (not request.skip_offline) * stragglers.offline_count
             )
-            names = some_of([each.principal for each in stragglers.listed], MAX_NAMED)
+            names = summarize_names([each.principal for each in stragglers.listed], MAX_NAMED)
             if count and not request.force:
                 raise RotationNotReady(
                     f"not everybody has followed the rotation of {request.domain}: {names}; "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.trust import DomainTrust
 from federation.events.aspects import TRUST_REPORT
 from federation.events.identifiers import Key
@@ -38,7 +38,7 @@ def report_key(domain: str) -> Key[TrustReport]:
 def progress_of(facts: Facts, domain: str, trust: DomainTrust) -> RotationProgress | None:
     """Returns what a domain's controller has reported on the present phase of a rotation, or None."""
     write, rotation = facts.winner(report_key(domain)), trust.rotation
-    record = authority_in(facts).records.get(domain)
+    record = get_authority_table(facts).records.get(domain)
     # Controllers above may write in the domain too. Only its own one knows who follows, and which key it has made.
     if write is None or record is None or write.origin.controller != record.controller:
         return None
@@ -96,7 +96,7 @@ def status_of(
 def _parts(
     facts: Facts, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> Iterator[Stragglers]:
-    table, top = authority_in(facts), trust.fact.domain
+    table, top = get_authority_table(facts), trust.fact.domain
     if trust.awaits_signature:
         has_parent = bool(table.records[top].parent)
         yield _one(

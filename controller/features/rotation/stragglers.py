@@ -13,7 +13,7 @@ from controller.features.rotation.people import People
 from controller.features.rotation.phases import outgoing
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.enrollment import enrollments
-from controller.fleet.facts import domains_of, exists, home_of
+from controller.fleet.facts import exists, home_of, subject_domains
 from controller.fleet.trust import DomainTrust
 from controller.nodelink.agent_keys import is_bound_to_certificate, is_pinned_before
 from controller.nodelink.links import Links
@@ -234,7 +234,7 @@ class StragglerSearch:
     def _is_stranded(self, demand: Demand, node: str, der: bytes) -> bool:
         """Tells whether a machine was enrolled by an authority that goes, and has never connected."""
         state, subject = self._state, f"nodes/{node}"
-        if any(TRUST_CHAIN.read(state, each, subject) for each in domains_of(state, subject)):
+        if any(TRUST_CHAIN.read(state, each, subject) for each in subject_domains(state, subject)):
             return False
         if not der or self._issuer is None:
             return False

@@ -17,7 +17,7 @@ from controller.errors.exceptions import AccessDenied, ContentNotCopied, Service
 from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
-from controller.fleet.supply.other_releases import other_releases
+from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
@@ -167,7 +167,7 @@ class PayloadMethods(ServicePart):
             await self._check_download(request.digest, caller)
         readers = self._readers(caller)
         domains = readers or self._state.authority.subtree_of(self._own_domain)
-        others = other_releases(self._state, domains, request.digest)
+        others = find_delta_base_digests(self._state, domains, request.digest)
         bases = [
             base
             for base in request.base_digests[:MAX_BASES]

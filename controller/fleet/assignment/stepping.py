@@ -19,7 +19,7 @@ from controller.fleet.assignment.record import (
 )
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL
-from controller.fleet.facts import set_time, state_of
+from controller.fleet.facts import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_UPDATING, StepComponent
 
@@ -179,6 +179,6 @@ def _step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
     """Returns a step that the node's former domain started before it learned of the move."""
     placement = PLACEMENT.read(node.facts, node.domain, node.subject)
     former = placement.moved_from_domain if placement else ""
-    if former not in state_of(node.facts).authority.records:
+    if former not in committed_state(node.facts).authority.records:
         return None
     return step_of(assignment_of(node.facts, former, node.subject), job)

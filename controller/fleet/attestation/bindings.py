@@ -5,7 +5,7 @@ from __future__ import annotations
 from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from controller.fleet.facts import Facts, home_of, state_of, timestamp
+from controller.fleet.facts import Facts, committed_state, home_of, timestamp
 from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.keys import public_key_hash
@@ -31,7 +31,7 @@ def read_binding_record(facts: Facts, node: str, within: str) -> TpmBinding | No
     `within` is passed to the home domain lookup.
     """
     subject = f"nodes/{node}"
-    domains = state_of(facts).domains_of_subject.get(subject, ())
+    domains = committed_state(facts).domains_of_subject.get(subject, ())
     # This runs on every node RPC, so skip the home domain lookup for nodes that have no TPM.
     if all(
         facts.winner(Key(domain, subject, TPM_BINDING)) is None for domain in (within, *domains)

@@ -24,7 +24,7 @@ from controller.fleet.attestation.baseline import (
 from controller.fleet.attestation.boot_rules import BOOT_RULES
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence
-from controller.fleet.facts import Facts, state_of
+from controller.fleet.facts import Facts, committed_state
 from federation.events.aspects import ATTESTATION_POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
@@ -62,7 +62,7 @@ class EffectiveAttestationPolicy:
 
 def resolve_attestation_policy(facts: Facts, domain: str) -> EffectiveAttestationPolicy:
     """Returns the effective attestation policy for the nodes in a domain."""
-    path = state_of(facts).authority.path_of(domain) or (domain,)
+    path = committed_state(facts).authority.path_of(domain) or (domain,)
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY)) for ancestor in path
     )

@@ -34,7 +34,7 @@ from controller.fleet.attestation.policy import (
 )
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence, Integrity, next_integrity_state
-from controller.fleet.facts import Facts, exists, home_of, some_of
+from controller.fleet.facts import Facts, exists, home_of, summarize_names
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import (
@@ -199,7 +199,7 @@ def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
         or f"{finding.register} {reason_name(finding.reason).removeprefix('FINDING_REASON_')}"
         for finding in entry.findings
     ]
-    return some_of(parts, MAX_LISTED_FINDINGS)
+    return summarize_names(parts, MAX_LISTED_FINDINGS)
 
 
 #: The kinds of evidence that replace the recorded findings.

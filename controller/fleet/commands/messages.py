@@ -18,11 +18,11 @@ from controller.fleet.commands.delivery import (
 )
 from controller.fleet.facts import (
     Facts,
-    domains_of,
+    committed_state,
     is_retired,
     optional_ms,
     set_time,
-    state_of,
+    subject_domains,
     timestamp,
 )
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
@@ -191,7 +191,7 @@ def command_facts(
     `also_in` lists additional domains to search, in which the command is proposed but not yet committed.
     """
     subject = command_subject(command_id)
-    for domain in sorted({*domains_of(facts, subject), *also_in}):
+    for domain in sorted({*subject_domains(facts, subject), *also_in}):
         write = facts.winner(Key(domain, subject, COMMAND))
         if write is not None:
             yield domain, write
@@ -323,7 +323,7 @@ def build_command_view(
 
 def list_command_ids(facts: Facts, covers: Callable[[str], bool]) -> list[tuple[int, str]]:
     """Returns (timestamp, ID) of every command with targets in a domain that `covers` accepts, newest first."""
-    state = state_of(facts)
+    state = committed_state(facts)
     domains = [d for d, kind in state.table.subjects if kind == "commands" and covers(d)]
     latest_stamps: dict[str, int] = {}
     for domain in domains:

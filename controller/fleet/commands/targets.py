@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controller.fleet.facts import exists, home_of, some_of
+from controller.fleet.facts import exists, home_of, summarize_names
 from controller.fleet.node_flags import IS_HOME
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.rules.authority import AuthorityTable
@@ -88,14 +88,14 @@ def _resolve_node_ids(
             nodes_by_domain.setdefault(home.domain, []).append(node)
     if unknown_nodes:
         raise NotFound(
-            f"target nodes not found: {some_of(unknown_nodes, MAX_IDS_IN_ERROR)}; create them, or issue the "
+            f"target nodes not found: {summarize_names(unknown_nodes, MAX_IDS_IN_ERROR)}; create them, or issue the "
             "command at an upstream controller if they belong to another subtree",
             nodes=",".join(unknown_nodes[:MAX_IDS_IN_ERROR]),
         )
     if out_of_scope:
         raise DomainOutOfScope(
             f"target nodes are not in the subtree of {own_domain}: "
-            f"{some_of(out_of_scope, MAX_IDS_IN_ERROR)}; issue the command at their controller or at a "
+            f"{summarize_names(out_of_scope, MAX_IDS_IN_ERROR)}; issue the command at their controller or at a "
             "common ancestor",
             nodes=",".join(out_of_scope[:MAX_IDS_IN_ERROR]),
         )

@@ -36,7 +36,7 @@ from controller.fleet.drift_waivers import (
     UPDATER_FIELD,
     VERSION_FIELD,
 )
-from controller.fleet.facts import Facts, exists, state_of
+from controller.fleet.facts import Facts, committed_state, exists
 from controller.fleet.revisions.history import PolicyHistory, Revision, histories_along
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
@@ -224,7 +224,7 @@ def list_domain_policies(
     """Returns the subject, winning write and spec of each of a domain's policies, including unapproved changes."""
     writes = {
         subject.partition("/")[2]: write
-        for subject in state_of(facts).subjects_of(domain, "policies")
+        for subject in committed_state(facts).subjects_of(domain, "policies")
         if (write := facts.winner(Key(domain, subject, POLICY))) and exists(facts, domain, subject)
     }
     ordered = sort_by_precedence(

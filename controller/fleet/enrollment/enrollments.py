@@ -20,7 +20,7 @@ from controller.fleet.enrollment.stages import (
     advance_stage,
     stage_at,
 )
-from controller.fleet.facts import Facts, domains_of, home_of, resource_name, timestamp
+from controller.fleet.facts import Facts, home_of, resource_name, subject_domains, timestamp
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
@@ -177,7 +177,7 @@ def admit(
         if not existing_record.certificate:
             _check_software_key_allowed(facts, token, newcomer)
             # An operator or another machine may have created the node while this machine waited.
-            if not token.spec.node and domains_of(facts, f"nodes/{newcomer.node}"):
+            if not token.spec.node and subject_domains(facts, f"nodes/{newcomer.node}"):
                 raise name_taken_error(newcomer.node)
         return _admit_repeated(existing_record, newcomer, now_ms, issue_certificate)
     if tokens.is_used_up(token):
@@ -279,7 +279,7 @@ def _check_name_is_free(
         EnrollmentStage.REJECTED,
         EnrollmentStage.EXPIRED,
     )
-    if is_in_progress or domains_of(facts, node):
+    if is_in_progress or subject_domains(facts, node):
         raise name_taken_error(applicant.node)
 
 

@@ -15,7 +15,13 @@ from typing import Final, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
 from controller.fleet.domain_rules import domain_requiring_hardware_keys, path_to
-from controller.fleet.facts import Facts, authority_in, domains_of, exists, state_of
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    exists,
+    get_authority_table,
+    subject_domains,
+)
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import (
     DOMAIN_SPEC,
@@ -79,7 +85,7 @@ def entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
 def iter_listings(facts: Facts, fingerprint: str) -> Iterator[TpmListing]:
     """Yields an endorsement key's list entries from all known domains."""
     subject = entry_subject(fingerprint)
-    for domain in domains_of(facts, subject):
+    for domain in subject_domains(facts, subject):
         entry = read_key_entry(facts, domain, subject)
         if (
             entry is not None
@@ -123,9 +129,9 @@ def admits_tpms(facts: Facts, own_domain: str) -> bool:
     """
     return any(_manufacturers(facts, own_domain)) or any(
         exists(facts, domain, subject)
-        for domain in authority_in(facts).subtree_of(own_domain)
+        for domain in get_authority_table(facts).subtree_of(own_domain)
         if enrolling_domain(facts, domain) == own_domain and is_known_domain(facts, domain)
-        for subject in state_of(facts).subjects_of(domain, ENTRIES)
+        for subject in committed_state(facts).subjects_of(domain, ENTRIES)
     )
 
 
@@ -136,7 +142,7 @@ def expects_tpms(facts: Facts, domain: str) -> bool:
     return bool(domain_requiring_hardware_keys(facts, domain)) or any(
         facts.winner(Key(ancestor, subject, EXISTENCE))
         for ancestor in path_to(facts, domain)
-        for subject in _tpm_config_subjects(state_of(facts), ancestor)
+        for subject in _tpm_config_subjects(committed_state(facts), ancestor)
     )
 
 
@@ -149,12 +155,12 @@ def domain_keys(state: FederationState, domain: str) -> Iterator[Key]:
 
 def entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
     """Yields the state keys of the list entries for a node's current and former TPMs."""
-    for home in domains_of(state, node_subject):
+    for home in subject_domains(state, node_subject):
         if binding := TPM_BINDING.read(state, home, node_subject):
             for subject in map(
                 entry_subject, (binding.endorsement_key, *binding.former_endorsement_keys)
             ):
-                for domain in domains_of(state, subject):
+                for domain in subject_domains(state, subject):
                     yield from (
                         Key(domain, subject, EXISTENCE),
                         Key(domain, subject, ENDORSEMENT_KEY),
@@ -171,7 +177,7 @@ def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> st
         if listing.node == node and (
             listing.domain in path_to(facts, domain)
             or (
-                listing.domain in domains_of(facts, f"nodes/{node}")
+                listing.domain in subject_domains(facts, f"nodes/{node}")
                 and enrolling_domain(facts, listing.domain) == enrolling_domain(facts, domain)
             )
         ):
@@ -227,14 +233,14 @@ def _tpm_config_subjects(state: FederationState, domain: str) -> list[str]:
 
 def _manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerAuthorities]]:
     for ancestor in path_to(facts, domain):
-        for subject in sorted(state_of(facts).subjects_of(ancestor, MANUFACTURERS)):
+        for subject in sorted(committed_state(facts).subjects_of(ancestor, MANUFACTURERS)):
             if cas := read_manufacturer_cas(facts, ancestor, subject):
                 yield subject.partition("/")[2], cas
 
 
 def enrolling_domain(facts: Facts, domain: str) -> str:
     """Returns `domain` if it has a controller, otherwise its nearest ancestor that does."""
-    records = authority_in(facts).records
+    records = get_authority_table(facts).records
     ancestors = reversed(path_to(facts, domain))
     return next(
         (name for name in ancestors if name in records and records[name].controller), domain

@@ -37,7 +37,14 @@ from controller.fleet.enrollment.hardware import (
 )
 from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
 from controller.fleet.enrollment.trust_chain import latest_bound_quote
-from controller.fleet.facts import Facts, authority_in, domains_of, exists, home_of, timestamp
+from controller.fleet.facts import (
+    Facts,
+    exists,
+    get_authority_table,
+    home_of,
+    subject_domains,
+    timestamp,
+)
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
 from federation.events.aspects import (
@@ -153,7 +160,7 @@ class TpmAdmission:
             self._listings = {
                 key: listing
                 for key, listing in self._listings.items()
-                if authority_in(facts).is_within(self._domain, listing.domain)
+                if get_authority_table(facts).is_within(self._domain, listing.domain)
             }
         else:
             self._domain = next(
@@ -327,12 +334,12 @@ class TpmAdmission:
             self._facts,
             self._node,
             self._domain,
-            authority_in(self._facts),
+            get_authority_table(self._facts),
         )
         lifecycle = LIFECYCLE.read(facts, domain, self._subject)
         if delivering_controller(table, domain) != delivering_controller(table, self._site.domain):
             problem = f"belongs to domain {domain}; point the machine at that domain's controller"
-        elif domains_of(facts, self._subject) and not exists(facts, domain, self._subject):
+        elif subject_domains(facts, self._subject) and not exists(facts, domain, self._subject):
             problem = "was deleted, and node IDs cannot be reused; list the TPM under a new name"
         elif lifecycle is not None and lifecycle.phase in _OUT_OF_SERVICE_PHASES:
             problem = (

@@ -15,7 +15,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
-from controller.fleet.facts import Facts, state_of
+from controller.fleet.facts import Facts, committed_state
 from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
@@ -123,7 +123,7 @@ def read_lifecycle_evidence(
         history: Returns the past writes to a subject's aspect, oldest first.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    effective_stamp = state_of(facts).effective_stamp
+    effective_stamp = committed_state(facts).effective_stamp
 
     def read_with_stamp(aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)

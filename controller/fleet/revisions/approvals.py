@@ -7,14 +7,14 @@ would withdraw every policy from the domain's nodes.
 from __future__ import annotations
 
 from controller.fleet.domain_rules import domains_requiring_approval, path_to
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, get_authority_table
 from federation.events.aspects import APPROVAL_REQUIREMENT
 from federation.events.identifiers import Key
 
 
 def related_domains(facts: Facts, domain: str) -> list[str]:
     """Returns a domain with its ancestors and descendants, parents first."""
-    return [*path_to(facts, domain)[:-1], *authority_in(facts).subtree_of(domain)]
+    return [*path_to(facts, domain)[:-1], *get_authority_table(facts).subtree_of(domain)]
 
 
 def approval_domains(facts: Facts, owner: str) -> list[str]:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts, exists, state_of, timestamp
+from controller.fleet.facts import Facts, committed_state, exists, timestamp
 from controller.fleet.revisions.approvals import after_requirements_ms, approval_domains
 from controller.fleet.revisions.history import (
     PolicyHistory,
@@ -183,7 +183,7 @@ def _passes_on_approval(previous: Revision | None) -> bool:
 
 def _is_upstream_of(facts: Facts, domain: str) -> bool:
     """Returns whether another controller stands between this one and the nodes of a domain."""
-    state = state_of(facts)
+    state = committed_state(facts)
     records = (state.authority.records.get(each) for each in reversed(path_to(facts, domain)))
     serving = next((each.controller for each in records if each and each.controller), "")
     return serving != state.controller
@@ -198,7 +198,7 @@ def _is_reviewed(views: list[PolicyHistory]) -> bool:
 
 def _new_id(facts: Facts, history: PolicyHistory, record: RevisionRecord) -> str:
     """Returns an ID that differs from that of any concurrent edit, even one with the same content."""
-    state = state_of(facts)
+    state = committed_state(facts)
     generation = 1 + max(map(generation_of, history.index.revisions), default=0)
     origin = f"{state.controller}\0{state.next_offset}\0{history.name}\0".encode()
     digest = hashlib.sha256(origin + record.SerializeToString(deterministic=True))

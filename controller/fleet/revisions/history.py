@@ -20,7 +20,13 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts, authority_in, exists, resource_name, state_of
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    exists,
+    get_authority_table,
+    resource_name,
+)
 from controller.fleet.revisions.approvals import required_since_ms
 from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
 from federation.events.aspects import (
@@ -296,20 +302,20 @@ def history_of(facts: Facts, owner: str, policy: str, domain: str = "") -> Polic
     The result is cached: the same object is returned until one of the facts behind it changes.
     """
     domain = domain or owner
-    cache = _CACHES.setdefault(state_of(facts).table, {})
+    cache = _CACHES.setdefault(committed_state(facts).table, {})
     cached = cache.get((owner, policy, domain))
     if cached is not None and cached[1].are_same_in(facts):
         return cached[0]
     recorder = _Recorder(facts, domain)
     history = _read(recorder, owner, policy, domain)
-    if recorder.inputs.are_same_in(state_of(facts)):
+    if recorder.inputs.are_same_in(committed_state(facts)):
         cache[owner, policy, domain] = history, recorder.inputs
     return history
 
 
 def histories_in(facts: Facts, owner: str, domain: str = "") -> list[PolicyHistory]:
     """Returns the histories of the committed policies of `owner`, including deleted ones, ordered by ID."""
-    subjects = sorted(state_of(facts).subjects_of(owner, "policies"))
+    subjects = sorted(committed_state(facts).subjects_of(owner, "policies"))
     return [history_of(facts, owner, each.partition("/")[2], domain) for each in subjects]
 
 
@@ -441,7 +447,7 @@ class _Inputs:
 
     def are_same_in(self, facts: Facts) -> bool:
         """Returns whether `facts` would give the same history. The committed state is compared once per commit."""
-        state = state_of(facts)
+        state = committed_state(facts)
         if not isinstance(facts, FederationState | StateScan):
             return self._match(facts)
         if self._verified_offset != state.next_offset and self._match(state):
@@ -452,7 +458,7 @@ class _Inputs:
         return (
             list(map(facts.siblings, self.siblings)) == list(self.siblings.values())
             and all(facts.winner(key) == write for key, write in self.winners.items())
-            and (authority_in(facts).path_of(self._domain) or ()) == self._path
+            and (get_authority_table(facts).path_of(self._domain) or ()) == self._path
         )
 
 
@@ -460,7 +466,7 @@ class _Recorder:
     """`Facts` that remember what was read from them."""
 
     def __init__(self, facts: Facts, domain: str) -> None:
-        self.state, self.authority = state_of(facts), authority_in(facts)
+        self.state, self.authority = committed_state(facts), get_authority_table(facts)
         self.inputs = _Inputs(domain, self.authority.path_of(domain) or ())
         self._facts = facts
 

@@ -14,7 +14,13 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts, authority_in, optional_ms, state_of, timestamp
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    get_authority_table,
+    optional_ms,
+    timestamp,
+)
 from controller.fleet.revisions.approvals import after_requirements_ms
 from federation.events.aspects import ROLLOUT_MARKS
 from federation.events.identifiers import Aspect, Key
@@ -253,8 +259,8 @@ def _with_stops(
 
 
 def _stops_below(facts: Facts, rollout: RolloutId, domain: str) -> list[RolloutStop]:
-    tree = authority_in(facts)
-    writers = state_of(facts).domains_of_subject.get(rollout.stops_subject, ())
+    tree = get_authority_table(facts)
+    writers = committed_state(facts).domains_of_subject.get(rollout.stops_subject, ())
     below = sorted(each for each in writers if each != domain and tree.is_within(each, domain))
     return _stops_in(facts, rollout, below)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.facts import Facts, authority_in, state_of
+from controller.fleet.facts import Facts, committed_state, get_authority_table
 from controller.fleet.revocation.entries import read_revocation
 from controller.fleet.revocation.targets import (
     COLLECTION,
@@ -42,7 +42,7 @@ def certificate_owner(facts: Facts, domain: str, subject: str) -> tuple[str, str
         )
     except NameInvalid:
         issuer = domain
-    return principal, issuer if authority_in(facts).is_within(domain, issuer) else domain
+    return principal, issuer if get_authority_table(facts).is_within(domain, issuer) else domain
 
 
 def build_node_revocation(
@@ -76,7 +76,7 @@ def node_certificate_issuer(
         return ""
     issuer = chain.issuer_domain or certificate_owner(facts, domain, subject)[1]
     # If the site has moved, its former domain's revocations were copied to the new domain.
-    is_known = issuer in state_of(facts).authority.records
+    is_known = issuer in committed_state(facts).authority.records
     return f"{issuer if is_known else domain}/{chain.issuer_key.hex()}"
 
 
@@ -93,7 +93,7 @@ def is_node_revoked(
         subject: The node's subject, "nodes/{id}".
         chain: The certificate chain that the node last presented, if any.
     """
-    if not any(state_of(facts).subjects_of(issuer_domain, COLLECTION)):
+    if not any(committed_state(facts).subjects_of(issuer_domain, COLLECTION)):
         return False
     chain = chain or facts_pb2.TrustChain()
     subjects = [

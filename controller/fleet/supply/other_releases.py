@@ -11,7 +11,9 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 
 
-def other_releases(state: FederationState, readers: Collection[str], digest: str) -> set[str]:
+def find_delta_base_digests(
+    state: FederationState, readers: Collection[str], digest: str
+) -> set[str]:
     """Returns the digests of possible delta bases for payload `digest`, from artifacts in `readers` and their
     ancestors.
     """

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import Facts, exists, resource_name, state_of
+from controller.fleet.facts import Facts, committed_state, exists, resource_name
 from federation.events.aspects import ARTIFACT, RELEASE_CLAIM
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -90,7 +90,7 @@ class ReleaseIndex:
 
     def path(self, domain: str) -> tuple[str, ...]:
         """Returns the domains from the root down to `domain`."""
-        return tuple(state_of(self._facts).authority.path_of(domain) or (domain,))
+        return tuple(committed_state(self._facts).authority.path_of(domain) or (domain,))
 
     def claim(self, domain: str, version: str, component: str) -> VersionClaim | None:
         """Returns the winning claim on a version, or None if there is none or an unclaimed artifact takes
@@ -199,7 +199,7 @@ class ReleaseIndex:
         """Returns a domain's artifacts, indexed by both the short and the qualified version."""
         if domain not in self._artifacts:
             by_version = self._artifacts[domain] = {}
-            for subject in sorted(state_of(self._facts).subjects_of(domain, "artifacts")):
+            for subject in sorted(committed_state(self._facts).subjects_of(domain, "artifacts")):
                 if (write := self._facts.winner(Key(domain, subject, ARTIFACT))) is not None:
                     kind, *identity = _decode_artifact_identity(write.raw)
                     claim, is_present = (
@@ -216,7 +216,7 @@ class ReleaseIndex:
         them all.
         """
         if domain not in self._claims:
-            state = state_of(self._facts)
+            state = committed_state(self._facts)
             keys = (
                 Key(domain, subject, RELEASE_CLAIM)
                 for subject in state.subjects_of(domain, "releases")

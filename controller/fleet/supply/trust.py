@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
-from controller.fleet.facts import Facts, state_of
+from controller.fleet.facts import Facts, committed_state
 from controller.fleet.supply.certificates import BadChain, require_supported_key
 from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
@@ -83,7 +83,7 @@ def effective_policy(facts: Facts, domain: str) -> artifact_pb2.SupplyPolicySpec
 
 def policy_events_on_path(facts: Facts, domain: str) -> tuple[bytes, ...]:
     """Returns the encoded supply policy events of a domain and its ancestors, from the root down."""
-    path = state_of(facts).authority.path_of(domain) or (domain,)
+    path = committed_state(facts).authority.path_of(domain) or (domain,)
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
     )

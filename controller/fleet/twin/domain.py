@@ -12,15 +12,15 @@ from controller.fleet.domain_rules import (
 )
 from controller.fleet.facts import (
     Facts,
-    authority_in,
+    committed_state,
     compute_resource_etag,
     effective_time,
     find_conflicted_aspects,
+    get_authority_table,
     is_retired,
     is_unconfirmed,
     set_time,
     siblings_by_key,
-    state_of,
 )
 from controller.fleet.node_flags import IS_HOME, may_have_flags
 from controller.fleet.twin.connectivity import controller_mode
@@ -67,7 +67,7 @@ def is_known_domain(facts: Facts, domain: str) -> bool:
     A domain with no existence event is assumed to exist. The root never has that event, and for other domains it may
     not have arrived yet.
     """
-    if domain not in state_of(facts).authority.records:
+    if domain not in committed_state(facts).authority.records:
         key = Key(domain, f"domains/{domain}", AUTHORITY)
         if facts.winner(key) is None or is_retired(facts, domain):
             return False
@@ -100,7 +100,7 @@ def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
 
     When reading committed state, evicted nodes are loaded without being cached.
     """
-    state = state_of(facts)
+    state = committed_state(facts)
     reader: Facts = StateScan(state) if facts is state else facts
     for subject in state.subjects_of(domain, "nodes"):
         if not may_have_flags(state, domain, subject, IS_HOME):
@@ -114,14 +114,14 @@ def live_subtree(facts: Facts, domain: str) -> list[str]:
     """Returns the domains in a subtree that have not been deleted, parents first."""
     return [
         descendant
-        for descendant in state_of(facts).authority.subtree_of(domain)
+        for descendant in committed_state(facts).authority.subtree_of(domain)
         if is_known_domain(facts, descendant)
     ]
 
 
 def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb2.Domain:
     """Builds a `Domain` resource without its node aggregates."""
-    table, subject = authority_in(facts), f"domains/{domain}"
+    table, subject = get_authority_table(facts), f"domains/{domain}"
     record = authority_key(domain).read(facts) or table.record_of(domain)
     resource = domain_pb2.Domain(
         name=subject,

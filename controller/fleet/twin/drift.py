@@ -1,8 +1,8 @@
-"""Computes the drift of a node: how its reported state differs from its effective desired state.
+"""Computes a node's drift: the differences between its reported state and its effective desired state.
 
-Drift is computed on request and never stored. During a rollout, a node's assigned spec lags behind its desired state.
-The resulting differences are *unassigned*: they are shown, but add nothing to the score and severity, so that waiting
-neither raises an alert nor quarantines a node. `drift_delays.py` explains them.
+Drift is computed on demand and never stored. During a rollout, a node's assigned spec lags behind its desired state.
+The resulting differences are *unassigned*. They are shown, but do not affect the score or severity, so waiting for a
+rollout never raises an alert or quarantines a node. `drift_delays.py` explains why a difference is unassigned.
 """
 
 from __future__ import annotations
@@ -42,18 +42,17 @@ from controller.fleet.twin.component_views import (
 )
 from controller.fleet.twin.node import NodeAt
 from controller.fleet.twin.value_limits import (
-    Limits,
+    ValueLimits,
+    collect_measured_values,
     format_limit,
-    limits_for,
-    values_in,
-    within_until_ms,
+    limit_deadline_ms,
+    merge_value_limits,
 )
 from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
 
-#: Score of one difference, by severity. A node with more severe differences ranks first. One difference of high
-#: severity ranks above two of medium severity.
+#: The score of one difference, by severity. One high-severity difference outweighs two medium-severity differences.
 WEIGHTS: Mapping[int, float] = {
     drift_pb2.DRIFT_SEVERITY_UNSPECIFIED: 0.0,
     drift_pb2.DRIFT_SEVERITY_LOW: 1.0,
@@ -62,8 +61,8 @@ WEIGHTS: Mapping[int, float] = {
     drift_pb2.DRIFT_SEVERITY_CRITICAL: 10.0,
 }
 
-#: Most fields that a reply lists. The others are only counted, so that the reply stays small even if two documents have
-#: nothing in common.
+#: Maximum number of fields listed in a response. The rest are only counted, which keeps the response small even if two
+#: documents have nothing in common.
 MAX_DETAILS = 100
 
 
@@ -78,27 +77,27 @@ class NodeDrift:
     waived: tuple[tuple[DriftObject, drift_pb2.DriftWaiver], ...]
     unknown: tuple[str, ...]
     compliance: Compliance
-    #: The policy that the node should follow and the one it follows, for `PolicyDrift`.
+    #: The node's desired and reported policy.
     policy: drift_pb2.PolicyDrift
     #: The versions that the node should run.
     target_versions: ByComponent
-    #: Limits apply to measured values of the node. Then its drift depends on these values, too.
+    #: Whether any value limit applies to the node. If so, its drift also depends on its measured values.
     has_limits: bool
-    #: When time alone can change the drift: a waiver ends, or a measured date leaves its limit. `sys.maxsize`: never.
+    #: When the next waiver expires or measured date crosses its limit, which changes the drift. `sys.maxsize` if never.
     valid_until_ms: int
     #: The node's desired and assigned state.
     node: AssignedNode
-    #: Why the guard withholds components, by component name.
+    #: The reason for each component that the assignment guard withholds from the node, by component name.
     guarded: Mapping[str, str]
 
     @property
     def assigned_objects(self) -> list[DriftObject]:
-        """The differences in which the node also differs from its assigned spec."""
-        return [each for each in self.objects if each.is_assigned]
+        """The differences for which the node also deviates from its assigned spec."""
+        return [difference for difference in self.objects if difference.is_assigned]
 
     @property
     def state(self) -> drift_pb2.DriftState:
-        """The result of the comparison."""
+        """Whether the node is drifting, in spec, or in an unknown state."""
         if self.objects:
             return drift_pb2.DRIFT_STATE_DRIFTING
         if self.unknown or self.report_ms is None:
@@ -108,16 +107,20 @@ class NodeDrift:
     @property
     def score(self) -> float:
         """Sum of the weights of the assigned differences."""
-        return sum(WEIGHTS.get(each.severity, 0.0) for each in self.assigned_objects)
+        return sum(WEIGHTS.get(difference.severity, 0.0) for difference in self.assigned_objects)
 
     @property
     def severity(self) -> drift_pb2.DriftSeverity:
         """The highest severity of the assigned differences."""
-        return _worst(each.severity for each in self.assigned_objects)
+        return _highest_severity(difference.severity for difference in self.assigned_objects)
 
     def message(self, *, details: bool, until_ms: int | None = None) -> drift_pb2.Drift:
-        """Returns the drift as clients see it. Without `details` it holds only what is needed to sort and count.
-        `until_ms` is until when the report describes the node, by default until it took effect.
+        """Builds the `Drift` API message.
+
+        Args:
+            details: Whether to list the individual differences, in addition to the score and counts.
+            until_ms: The latest time at which the report was known to be current. Defaults to the report's effective
+                time.
         """
         drift = drift_pb2.Drift(
             state=self.state,
@@ -140,28 +143,32 @@ class NodeDrift:
 
     def _fill_details(self, drift: drift_pb2.Drift) -> None:
         differences = []
-        for each in self.objects:
-            if isinstance(each.detail, drift_pb2.VersionDrift):
-                drift.version_drifts.append(each.detail)
-            elif isinstance(each.detail, FieldDifference):
-                differences.append((each.governed.component, each.detail))
-            elif isinstance(each.detail, drift_pb2.ComponentDrift):
-                drift.component_drifts.append(each.detail)
+        for item in self.objects:
+            if isinstance(item.detail, drift_pb2.VersionDrift):
+                drift.version_drifts.append(item.detail)
+            elif isinstance(item.detail, FieldDifference):
+                differences.append((item.governed.component, item.detail))
+            elif isinstance(item.detail, drift_pb2.ComponentDrift):
+                drift.component_drifts.append(item.detail)
         if differences:
             config = drift.config_drift
             config.objects = len(differences)
-            config.severity = _worst(each.severity for _, each in differences)
-            config.details.extend(difference_message(*each) for each in differences[:MAX_DETAILS])
+            config.severity = _highest_severity(detail.severity for _, detail in differences)
+            config.details.extend(difference_message(*pair) for pair in differences[:MAX_DETAILS])
             config.last_sync_time.CopyFrom(drift.last_sync_time)
             config.stale_by.CopyFrom(drift.stale_by)
-        in_force = [e.detail for e in self.objects if isinstance(e.detail, drift_pb2.PolicyDrift)]
-        values = [e.detail for e in self.objects if isinstance(e.detail, drift_pb2.ValueDrift)]
-        if in_force or self.compliance.violations:
+        policy_drifts = [
+            e.detail for e in self.objects if isinstance(e.detail, drift_pb2.PolicyDrift)
+        ]
+        value_drifts = [
+            e.detail for e in self.objects if isinstance(e.detail, drift_pb2.ValueDrift)
+        ]
+        if policy_drifts or self.compliance.violations:
             policy = drift.policy_drift
-            policy.CopyFrom(in_force[0] if in_force else self.policy)
+            policy.CopyFrom(policy_drifts[0] if policy_drifts else self.policy)
             policy.severity = max(policy.severity, self.compliance.severity)
             policy.violations = self.compliance.violations
-            policy.values.extend(values[:MAX_DETAILS])
+            policy.values.extend(value_drifts[:MAX_DETAILS])
             if self.compliance.rules:
                 policy.compliance_score = drift.compliance.score
         for waived, waiver in self.waived[:MAX_DETAILS]:
@@ -169,9 +176,7 @@ class NodeDrift:
 
 
 class DriftAnalyzer:
-    """Computes the drift of many nodes at one point in time. Data that the nodes of a domain share is read only once.
-    `now_ms` is milliseconds since the epoch.
-    """
+    """Computes the drift of many nodes as of `now_ms`, reading the data that a domain's nodes share only once."""
 
     def __init__(self, facts: Facts, now_ms: int) -> None:
         self.now_ms = now_ms
@@ -181,19 +186,19 @@ class DriftAnalyzer:
         self._compliance = ComplianceChecker()
 
     def assignments(self, domain: str) -> Assignments:
-        """Returns the reader of the desired and assigned state of a domain's nodes."""
+        """Returns the cached reader for the desired and assigned state of a domain's nodes."""
         if domain not in self._assignments:
             self._assignments[domain] = Assignments(self._facts, domain, self._supply_policy)
         return self._assignments[domain]
 
     def drift_of(self, node_at: NodeAt) -> NodeDrift:
-        """Returns the drift of a node."""
+        """Computes a node's drift."""
         facts, domain, subject = self._facts, node_at.home.domain, node_at.subject
         node = self.assignments(domain).of(subject)
         desired, rendered, actual = node.desired, node.rendered, node.report.actual
         spec = NODE_SPEC.read(facts, domain, subject) or node_pb2.NodeSpec()
         key = Key(domain, subject, ACTUAL_STATE)
-        report, rules = facts.winner(key), _rules_of(desired.policies)
+        report, rules = facts.winner(key), _comparison_rules(desired.policies)
         compare = partial(
             ComponentComparison,
             actual=actual,
@@ -205,34 +210,37 @@ class DriftAnalyzer:
 
         components = compare(_applicable_components(desired, actual))
         policy = self._policy_to_follow(desired, actual)
-        differences = components.differences + _policy_object(policy, actual)
+        differences = components.differences + _compare_policy(policy, actual)
         if differences and (rendered.guarded or node.behind()):
             assigned = compare(rendered.components).differences
-            assigned += _policy_object(self._policy_to_follow(node.effective, actual), actual)
-            names = {each.field for each in assigned}
-            differences = [each._replace(is_assigned=each.field in names) for each in differences]
+            assigned += _compare_policy(self._policy_to_follow(node.effective, actual), actual)
+            assigned_fields = {item.field for item in assigned}
+            differences = [
+                item._replace(is_assigned=item.field in assigned_fields) for item in differences
+            ]
 
         unknown = [*map(str, components.unknown)]
         if (policy.policy and report is None) or (desired.desired.policy and not policy.policy):
             unknown.append(POLICY_FIELD)
-        limits = limits_for(desired.policies)
+        limits = merge_value_limits(desired.policies)
         next_ms = sys.maxsize
         if limits and report is None:
             unknown.append(MEASURED_FIELD)
         elif limits:
-            outside, next_ms = self._values(limits, actual, rules)
-            differences.extend(outside)
+            limit_violations, next_ms = self._values(limits, actual, rules)
+            differences.extend(limit_violations)
 
         waivers = Waivers(DRIFT_WAIVER.read(facts, domain, subject), self.now_ms)
         objects, waived = [], []
-        for each in differences:
-            waiver = waivers.accepting(each.field, each.actual)
+        for difference in differences:
+            waiver = waivers.accepting(difference.field, difference.actual)
             if waiver is None:
-                objects.append(each)
+                objects.append(difference)
             else:
-                waived.append((each, waiver))
+                waived.append((difference, waiver))
         severities = {
-            each.field: each.severity for each in _violations(node, objects, rendered.guarded)
+            violation.field: violation.severity
+            for violation in _violations(node, objects, rendered.guarded)
         }
         return NodeDrift(
             self.now_ms,
@@ -250,14 +258,16 @@ class DriftAnalyzer:
         )
 
     def _values(
-        self, limits: Limits, actual: node_pb2.ActualState, rules: ComparisonRules
+        self, limits: ValueLimits, actual: node_pb2.ActualState, rules: ComparisonRules
     ) -> tuple[list[DriftObject], int]:
-        """Returns the measured values that are outside of their limits, and when the next one leaves its limit."""
-        measured = values_in(actual)
+        """Returns the measured values that violate their limits, and the time at which the next value will cross its
+        limit.
+        """
+        measured = collect_measured_values(actual)
         violations, next_ms = [], sys.maxsize
         for name, (policy, limit) in sorted(limits.items()):
             value = measured.get(name)
-            until_ms = within_until_ms(limit, value)
+            until_ms = limit_deadline_ms(limit, value)
             if until_ms > self.now_ms:
                 next_ms = min(next_ms, until_ms)
                 continue
@@ -290,16 +300,22 @@ class DriftAnalyzer:
 def _violations(
     node: AssignedNode, objects: list[DriftObject], guarded: Container[str]
 ) -> list[DriftObject]:
-    """Returns the differences that count against compliance. A node that waits for its wave follows its policy."""
-    due = [each for each in objects if each.is_assigned or each.governed.component in guarded]
-    if len(due) == len(objects):
+    """Returns the differences that are compliance violations. A node waiting for its rollout wave is still
+    compliant.
+    """
+    due_objects = [
+        item for item in objects if item.is_assigned or item.governed.component in guarded
+    ]
+    if len(due_objects) == len(objects):
         return objects
-    awaited = (node.assignments.staged[policy].current for policy in node.behind())
-    is_overdue = any(each and (each.is_stable or each.is_aborted) for each in awaited)
-    return objects if is_overdue else due
+    pending_revisions = (node.assignments.staged[policy].current for policy in node.behind())
+    is_overdue = any(
+        revision and (revision.is_stable or revision.is_aborted) for revision in pending_revisions
+    )
+    return objects if is_overdue else due_objects
 
 
-def _worst(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:
+def _highest_severity(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:
     return max(severities, default=drift_pb2.DRIFT_SEVERITY_UNSPECIFIED)
 
 
@@ -308,7 +324,7 @@ def _applicable_components(
 ) -> dict[str, node_pb2.ComponentSpec]:
     """Returns the specs to compare. A policy that declares only a version does not apply if the component is absent."""
     specs = dict(desired.desired.components)
-    if reported := {each.name for each in actual.components}:
+    if reported := {component.name for component in actual.components}:
         for name in specs.keys() - reported:
             spec = specs[name]
             source = desired.decided_by.get(str(GovernedField(VERSION_FIELD, name)), "")
@@ -317,7 +333,7 @@ def _applicable_components(
     return specs
 
 
-def _rules_of(policies: Sequence[PolicyAtRevision]) -> ComparisonRules:
+def _comparison_rules(policies: Sequence[PolicyAtRevision]) -> ComparisonRules:
     return merge_drift_rules(
         (policy.spec.drift_rules, policy.spec.enforced)
         for policy in policies
@@ -325,18 +341,19 @@ def _rules_of(policies: Sequence[PolicyAtRevision]) -> ComparisonRules:
     )
 
 
-def _policy_object(
+def _compare_policy(
     policy: drift_pb2.PolicyDrift, actual: node_pb2.ActualState
 ) -> list[DriftObject]:
-    """Returns the policy difference, if any. If the node does not report which policy it follows, only the policy's
-    rules are checked, not its name and version.
+    """Returns the difference between the desired and reported policy, as a list of at most one item.
+
+    A policy name or version that the node does not report is not treated as a difference.
     """
-    other_bundle = actual.policy not in ("", policy.policy)
+    is_wrong_policy = actual.policy not in ("", policy.policy)
     version = policy.policy_version
-    other_version = version and actual.policy_version not in ("", version)
-    if not policy.policy or not (other_bundle or other_version):
+    is_wrong_version = version and actual.policy_version not in ("", version)
+    if not policy.policy or not (is_wrong_policy or is_wrong_version):
         return []
-    severity = drift_pb2.DRIFT_SEVERITY_HIGH if other_bundle else drift_pb2.DRIFT_SEVERITY_MEDIUM
+    severity = drift_pb2.DRIFT_SEVERITY_HIGH if is_wrong_policy else drift_pb2.DRIFT_SEVERITY_MEDIUM
     drift = drift_pb2.PolicyDrift()
     drift.CopyFrom(policy)
     drift.severity = severity
@@ -344,15 +361,18 @@ def _policy_object(
     return [DriftObject(POLICY_FIELD, actual_value, drift)]
 
 
-def _waived_message(each: DriftObject, waiver: drift_pb2.DriftWaiver) -> drift_pb2.WaivedDrift:
-    if isinstance(each.detail, drift_pb2.VersionDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, version=each.detail)
-    if isinstance(each.detail, drift_pb2.PolicyDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, policy=each.detail)
-    if isinstance(each.detail, drift_pb2.ValueDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, value=each.detail)
-    if isinstance(each.detail, drift_pb2.ComponentDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, component=each.detail)
+def _waived_message(
+    difference: DriftObject, waiver: drift_pb2.DriftWaiver
+) -> drift_pb2.WaivedDrift:
+    if isinstance(difference.detail, drift_pb2.VersionDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, version=difference.detail)
+    if isinstance(difference.detail, drift_pb2.PolicyDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, policy=difference.detail)
+    if isinstance(difference.detail, drift_pb2.ValueDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, value=difference.detail)
+    if isinstance(difference.detail, drift_pb2.ComponentDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, component=difference.detail)
     return drift_pb2.WaivedDrift(
-        waiver=waiver, configuration=difference_message(each.governed.component, each.detail)
+        waiver=waiver,
+        configuration=difference_message(difference.governed.component, difference.detail),
     )

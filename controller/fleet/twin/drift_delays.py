@@ -1,6 +1,6 @@
-"""Explains why a node has not been assigned what its policies declare.
+"""Explains why a node has not yet been assigned the state that its policies declare.
 
-The messages never quote the reason for a pause or an abort, which can name nodes that the reader may not see.
+The messages never quote the reason for a pause or abort, which can mention nodes that the caller is not allowed to see.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from souverix.v1 import drift_pb2
 from souverix.v1.drift_pb2 import DriftDelay
 
 
-def delays_of(drift: NodeDrift) -> list[DriftDelay]:
-    """Returns the delays of a node. Each unassigned difference is explained by at least one of them."""
+def explain_delays(drift: NodeDrift) -> list[DriftDelay]:
+    """Returns the reasons why a node's changes are delayed. At least one reason covers each unassigned difference."""
     delays = [*_assignment_delays(drift), *_approval_delays(drift.node)]
     for delay in delays:
         del delay.fields[MAX_DETAILS:]
@@ -28,41 +28,48 @@ def delays_of(drift: NodeDrift) -> list[DriftDelay]:
 
 
 def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
-    node, waiting = drift.node, [each for each in drift.objects if not each.is_assigned]
+    node, unassigned = drift.node, [item for item in drift.objects if not item.is_assigned]
     if blocker := node.blocker:
-        fields = [each.field for each in waiting]
+        fields = [item.field for item in unassigned]
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=blocker, fields=fields)
         return
     for component, message in sorted(drift.guarded.items()):
-        fields = [each.field for each in waiting if each.governed.component == component]
+        fields = [item.field for item in unassigned if item.governed.component == component]
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_GUARDED, message=message, fields=fields)
-    waiting = [each for each in waiting if each.governed.component not in drift.guarded]
-    behind = set(node.behind())
-    causes = _causes(node, waiting, behind)
+    unassigned = [item for item in unassigned if item.governed.component not in drift.guarded]
+    lagging_policies = set(node.behind())
+    causes = _find_delay_causes(node, unassigned, lagging_policies)
     for policy, history in node.assignments.staged.items():
-        if policy in behind and (revision := history.current) is not None:
-            reason, text = _why_behind(node, policy, revision, drift.now_ms)
-            delay = _delay(reason, policy, revision, text)
+        if policy in lagging_policies and (revision := history.current) is not None:
+            reason, text = _explain_policy_lag(node, policy, revision, drift.now_ms)
+            delay = _build_delay(reason, policy, revision, text)
             delay.fields.extend(name for name, policies in causes.items() if policy in policies)
             yield delay
 
 
-def _causes(
-    node: AssignedNode, waiting: list[DriftObject], behind: set[str]
+def _find_delay_causes(
+    node: AssignedNode, unassigned: list[DriftObject], lagging_policies: set[str]
 ) -> dict[str, set[str]]:
-    """Returns which of the policies in `behind` each difference waits for.
+    """Maps each unassigned difference to the lagging policies that it is waiting for.
 
-    That is the source of the desired value, or else the source that withdraws the assigned value. If neither is behind,
-    the change is indirect, such as the end of a removal, and all policies are named.
+    The cause is the policy that sets the desired value, or else the policy that withdraws the assigned value. If
+    neither is lagging, the change is indirect (such as a removal being lifted), and all lagging policies are returned.
     """
-    desired, assigned = (find_drift_sources(s, waiting) for s in (node.desired, node.effective))
-    for each in waiting:
-        if isinstance(each.detail, FieldDifference) and each.detail.desired is None:
-            desired[each.field] = assigned[each.field] & behind or desired[each.field]
-    return {name: desired[name] & behind or assigned[name] & behind or behind for name in desired}
+    desired, assigned = (find_drift_sources(s, unassigned) for s in (node.desired, node.effective))
+    for difference in unassigned:
+        if isinstance(difference.detail, FieldDifference) and difference.detail.desired is None:
+            desired[difference.field] = (
+                assigned[difference.field] & lagging_policies or desired[difference.field]
+            )
+    return {
+        name: desired[name] & lagging_policies
+        or assigned[name] & lagging_policies
+        or lagging_policies
+        for name in desired
+    }
 
 
-def _why_behind(
+def _explain_policy_lag(
     node: AssignedNode, policy: str, revision: Revision, now_ms: int
 ) -> tuple[drift_pb2.DelayReason, str]:
     facts, domain = node.facts, node.domain
@@ -96,9 +103,11 @@ def _approval_delays(node: AssignedNode) -> Iterator[DriftDelay]:
             and not latest.is_approved
             and not node.holds(policy, latest.id)
         ):
-            yield _delay(drift_pb2.DELAY_REASON_APPROVAL, policy, latest, "awaits approval")
+            yield _build_delay(drift_pb2.DELAY_REASON_APPROVAL, policy, latest, "awaits approval")
 
 
-def _delay(reason: drift_pb2.DelayReason, policy: str, revision: Revision, text: str) -> DriftDelay:
+def _build_delay(
+    reason: drift_pb2.DelayReason, policy: str, revision: Revision, text: str
+) -> DriftDelay:
     message = f"revision {revision.id} of {revision.owner}/{revision.policy} {text}"
     return DriftDelay(reason=reason, policy=policy, revision=revision.id, message=message)

@@ -1,4 +1,4 @@
-"""Checks and applies field masks of reads (AIP-157) and updates (AIP-134)."""
+"""Validates and applies field masks for reads (AIP-157) and updates (AIP-134)."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ from federation.errors import InvalidField, InvalidWrite
 
 M = TypeVar("M", bound=Message)
 
-#: Most paths in one mask. No message here has more fields.
+#: Maximum number of paths in a mask. No API message has more fields than this.
 MAX_PATHS = 128
 
 
 def check_mask(mask: FieldMask, message: type[Message], field: str) -> None:
-    """Checks that the message has all fields that the mask names. Raises `InvalidWrite`."""
+    """Raises `InvalidWrite` unless every path in `mask` is a field of `message`. `field` is the mask's name in
+    errors.
+    """
     if len(mask.paths) > MAX_PATHS:
-        raise InvalidWrite(f"{field} holds more than {MAX_PATHS} paths", field=field)
+        raise InvalidWrite(f"{field} has more than {MAX_PATHS} paths", field=field)
     for path in mask.paths:
         if path != "*":
             _check_path(path, message, field)
 
 
 def apply_read_mask(mask: FieldMask, message: M) -> M:
-    """Returns the fields of the message that a checked mask names, or all fields if the mask is empty."""
+    """Returns the part of `message` that a validated mask selects. An empty mask selects all fields."""
     if not mask.paths or "*" in mask.paths:
         return message
     part = type(message)()
@@ -33,19 +35,19 @@ def apply_read_mask(mask: FieldMask, message: M) -> M:
     return part
 
 
-def keep_masked(mask: FieldMask, message: Message) -> None:
-    """Removes the fields that `apply_read_mask` would leave out, in place."""
+def apply_read_mask_in_place(mask: FieldMask, message: Message) -> None:
+    """Applies a read mask to `message` in place."""
     part = apply_read_mask(mask, message)
     if part is not message:
         message.CopyFrom(part)
 
 
 def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
-    """Returns the old message with the fields in a checked mask set to their new values. Fields without a new value are
+    """Returns a copy of `old` with the fields in a validated mask taken from `new`. Masked fields unset in `new` are
     cleared.
 
-    The path "*" replaces the whole message. An empty mask selects the fields that are set in `new`, also within the
-    entries of a map of messages: setting one component's version keeps its configuration, and the other components.
+    The path "*" replaces the whole message. An empty mask selects the fields that are set in `new`, and recurses into
+    maps of messages. For example, setting one component's version preserves its configuration and the other components.
     """
     merged = type(old)()
     merged.CopyFrom(old)
@@ -74,9 +76,11 @@ def _is_map_of_messages(field: Any) -> bool:
     )
 
 
-def masks_below(request: Any, resource: Message, *fields: str) -> dict[str, FieldMask]:
-    """Returns an update mask for each field of the resource that an update changes, such as "spec". Its paths begin
-    below the field. Raises `InvalidWrite` if the update changes nothing, or anything else than these fields.
+def split_update_mask(request: Any, resource: Message, *fields: str) -> dict[str, FieldMask]:
+    """Splits a request's update mask into one relative mask for each updated top-level field, such as "spec".
+
+    Raises:
+        InvalidWrite: If the update changes nothing, or changes anything outside `fields`.
     """
     check_mask(request.update_mask, type(resource), "update_mask")
     masks: dict[str, FieldMask] = {}
@@ -84,7 +88,8 @@ def masks_below(request: Any, resource: Message, *fields: str) -> dict[str, Fiel
         first, dot, subpath = path.partition(".")
         if path != "*" and first not in fields:
             raise InvalidWrite(
-                f"update_mask names {path[:80]!r}, which cannot be changed; what can begins with {' or '.join(fields)}",
+                f"update_mask path {path[:80]!r} cannot be changed; paths must start with "
+                f"{' or '.join(fields)}",
                 field="update_mask",
             )
         for field in fields if path == "*" else (first,):
@@ -92,15 +97,15 @@ def masks_below(request: Any, resource: Message, *fields: str) -> dict[str, Fiel
     masks = masks or {field: FieldMask() for field in fields if resource.HasField(field)}
     if not masks:
         raise InvalidWrite(
-            f"{' or '.join(fields)} is required: the fields to change, with their new values; the update_mask "
-            "names those to clear",
+            f"{' or '.join(fields)} is required: set the fields to change, or list the fields to "
+            "clear in update_mask",
             field=fields[0],
         )
     return masks
 
 
 def _check_path(path: str, message: type[Message], mask: str) -> None:
-    """Raises `InvalidWrite` if the message has no such field. The error names the fields that exist in its place."""
+    """Raises `InvalidWrite` if `path` is not a field of `message`. The error lists the valid field names."""
     descriptor: Any = message.DESCRIPTOR
     parent_name = "the message"
     for name in path.split("."):
@@ -109,6 +114,6 @@ def _check_path(path: str, message: type[Message], mask: str) -> None:
             field_names = ", ".join(descriptor.fields_by_name) if descriptor is not None else "none"
             raise InvalidField(
                 mask,
-                f"names {path[:80]!r}, which is not a field; the fields of {parent_name} are: {field_names}",
+                f"contains unknown field {path[:80]!r}; the fields of {parent_name} are: {field_names}",
             )
         descriptor, parent_name = None if field.is_repeated else field.message_type, name

@@ -1,6 +1,4 @@
-"""Checks the fields of fleet and policy requests: formats and limits. Only the request itself is checked, not the
-state.
-"""
+"""Stateless validation of the formats and limits of fields in fleet and policy requests."""
 
 from __future__ import annotations
 
@@ -18,59 +16,60 @@ from souverix.settings.applications import REMOVALS, UPDATERS
 from souverix.settings.time_windows import read_windows
 from souverix.v1 import domain_pb2, drift_pb2, graph_pb2, node_pb2, policy_pb2
 
-#: Largest value that the log holds. Larger values are kept elsewhere and named by digest.
+#: Maximum size of a value in the log. Larger values are stored as blobs and referenced by digest.
 MAX_VALUE_BYTES = 64 * 1024
 
-#: Limits for tags and labels. They are enough for all criteria by which an operator searches, and few enough to read.
+#: Limits on tags and labels.
 MAX_TAGS = 64
 MAX_LABELS = 64
 MAX_WORD_BYTES = 128
 MAX_LABEL_VALUE_BYTES = 512
 
-#: Most components of a node. Agents manage no more than this.
+#: Maximum number of components per node. Agents have the same limit.
 MAX_COMPONENTS = 16
 
-#: Name of a component, as in the settings of agents.
+#: Valid component names. The agent configuration uses the same rule.
 _COMPONENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
-#: Longest delay that a quarantine rule may set.
+#: Maximum grace period in a quarantine rule.
 MAX_QUARANTINE_AFTER_S = 30 * 24 * 3600
 
-#: Freezes of a domain. There are a few in a year, and past ones can be removed.
+#: Maximum number of change freezes per domain. A domain needs a few per year, and past freezes can be removed.
 MAX_FREEZES = 64
 
-#: Limits for children in one domain: as many as a controller has sessions.
+#: Maximum number of `child_limits` entries per domain. Matches a controller's limit on sync sessions.
 MAX_CHILD_LIMITS = 1000
 
-#: Longest name or reason: a line, not a document.
+#: Maximum length of a display name or reason, which should be a single line.
 MAX_TEXT_BYTES = 1024
 
-ID_RULE = "1 to 63 lower-case letters, digits and '-', not beginning or ending with '-'"
+ID_RULE = "1 to 63 lowercase letters, digits or '-', not starting or ending with '-'"
 
 
 def _invalid_field(field: str, detail: str) -> InvalidWrite:
-    """Returns the error that says what is wrong with a field."""
+    """Builds the error for an invalid field."""
     return InvalidWrite(f"{field} {detail}", field=field)
 
 
 def check_id(value: str, field: str) -> str:
-    """Returns a plain id. Raises `InvalidWrite` if it is not valid."""
+    """Returns `value` if it is a valid ID, and raises `InvalidWrite` otherwise."""
     if not is_valid_id(value):
-        problem = f"{value[:80]!r} is no id" if value else "is required"
+        problem = f"{value[:80]!r} is not a valid ID" if value else "is required"
         raise _invalid_field(field, f"{problem}: {ID_RULE}")
     return value
 
 
 def check_domain_filter(domain: str) -> None:
-    """Checks the domain filter of a list or watch request. An empty filter selects all domains. A domain that is not
-    known here matches nothing, but is allowed, because it may become known later. Raises `InvalidWrite`.
+    """Validates the domain filter of a list or watch request. Raises `InvalidWrite` if it is malformed.
+
+    An empty filter selects all domains. An unknown domain is allowed and matches nothing, because it may appear later.
     """
     if domain:
         check_id(domain, "domain")
 
 
-def id_in_name(name: str, collection: str, field: str = "name") -> str:
-    """Returns the id in a resource name such as "nodes/{id}". Raises `InvalidWrite`."""
+def parse_resource_id(name: str, collection: str, field: str = "name") -> str:
+    """Extracts the ID from a resource name such as "nodes/{id}". Raises `InvalidWrite` if the name is malformed."""
     kind, _, resource_id = name.partition("/")
     if kind != collection or not is_valid_id(resource_id):
         raise _invalid_field(field, f'{name[:160]!r} is not of the form "{collection}/{{id}}"')
@@ -78,13 +77,13 @@ def id_in_name(name: str, collection: str, field: str = "name") -> str:
 
 
 def check_text(value: str, field: str, limit: int = MAX_TEXT_BYTES) -> None:
-    """Checks the length of a text. `limit` is in bytes. Raises `InvalidWrite`."""
+    """Raises `InvalidWrite` if a string is longer than `limit` bytes."""
     if len(value) * 4 > limit and len(value.encode()) > limit:
         raise _invalid_field(field, f"is longer than {limit} bytes")
 
 
 def check_node_spec(spec: node_pb2.NodeSpec, field: str = "spec") -> None:
-    """Checks the declared description of a node. Raises `InvalidWrite`, which names the field."""
+    """Validates a node spec. Raises `InvalidWrite` for the first invalid field."""
     check_size(spec, field)
     check_text(spec.display_name, f"{field}.display_name")
     check_text(spec.component_type, f"{field}.component_type", MAX_WORD_BYTES)
@@ -95,7 +94,7 @@ def check_node_spec(spec: node_pb2.NodeSpec, field: str = "spec") -> None:
 
 
 def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
-    """Checks the description of a domain. Raises `InvalidWrite`, which names the field."""
+    """Validates a domain spec. Raises `InvalidWrite` for the first invalid field."""
     check_size(spec, "spec")
     check_text(spec.display_name, "spec.display_name")
     _check_tags(spec.tags, "spec")
@@ -107,7 +106,7 @@ def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
     _check_constraints(spec.constraints, "spec")
     if len(spec.freezes) > MAX_FREEZES:
         raise _invalid_field(
-            "spec.freezes", f"holds more than {MAX_FREEZES} freezes; remove past ones"
+            "spec.freezes", f"has more than {MAX_FREEZES} freezes; remove past freezes"
         )
     for number, freeze in enumerate(spec.freezes):
         _check_freeze(freeze, f"spec.freezes[{number}]")
@@ -116,17 +115,17 @@ def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
 
 def _check_child_limits(spec: domain_pb2.DomainSpec) -> None:
     if len(spec.child_limits) > MAX_CHILD_LIMITS:
-        raise _invalid_field("spec.child_limits", f"holds more than {MAX_CHILD_LIMITS} limits")
-    limited = set()
+        raise _invalid_field("spec.child_limits", f"has more than {MAX_CHILD_LIMITS} limits")
+    seen_domains = set()
     for number, limit in enumerate(spec.child_limits):
         field = f"spec.child_limits[{number}]"
         if limit.domain:
             check_id(limit.domain, f"{field}.domain")
-        if limit.domain in limited:
+        if limit.domain in seen_domains:
             raise _invalid_field(
-                f"{field}.domain", f"has two limits: {limit.domain or 'every child'}"
+                f"{field}.domain", f"duplicates the limit for {limit.domain or 'every child'}"
             )
-        limited.add(limit.domain)
+        seen_domains.add(limit.domain)
 
 
 def _check_freeze(freeze: domain_pb2.ChangeFreeze, field: str) -> None:
@@ -137,13 +136,13 @@ def _check_freeze(freeze: domain_pb2.ChangeFreeze, field: str) -> None:
         raise _invalid_field(f"{field}.end_time", "must be after start_time")
 
 
-def _check_quarantine_after(span: Duration, field: str) -> None:
-    if not 0 < span.seconds + span.nanos / 1e9 <= MAX_QUARANTINE_AFTER_S:
+def _check_quarantine_after(duration: Duration, field: str) -> None:
+    if not 0 < duration.seconds + duration.nanos / 1e9 <= MAX_QUARANTINE_AFTER_S:
         days = MAX_QUARANTINE_AFTER_S // 86_400
-        raise _invalid_field(field, f"must be longer than 0, and at most {days} days")
+        raise _invalid_field(field, f"must be positive and at most {days} days")
 
 
-def accept_desired_state(desired: node_pb2.DesiredState, field: str = "desired_state") -> None:
+def check_desired_state(desired: node_pb2.DesiredState, field: str = "desired_state") -> None:
     """Validates a node's override. Raises `InvalidWrite`."""
     check_size(desired, field)
     if desired.policy:
@@ -157,7 +156,7 @@ def accept_desired_state(desired: node_pb2.DesiredState, field: str = "desired_s
 
 
 def check_policy_spec(spec: policy_pb2.PolicySpec) -> None:
-    """Checks a policy. Raises `InvalidWrite`, which names the field."""
+    """Validates a policy spec. Raises `InvalidWrite` for the first invalid field."""
     check_size(spec, "spec")
     check_text(spec.display_name, "spec.display_name")
     check_text(spec.version, "spec.version", MAX_WORD_BYTES)
@@ -171,19 +170,17 @@ def check_policy_spec(spec: policy_pb2.PolicySpec) -> None:
 
 
 def check_components(components: Mapping[str, node_pb2.ComponentSpec], field: str) -> None:
-    """Checks what is declared for the components of nodes. Raises `InvalidWrite`, which names the field."""
+    """Validates component specs. Raises `InvalidWrite` for the first invalid field."""
     if len(components) > MAX_COMPONENTS:
-        raise _invalid_field(field, f"holds more than {MAX_COMPONENTS} components")
+        raise _invalid_field(field, f"has more than {MAX_COMPONENTS} components")
     for name, spec in components.items():
         if not _COMPONENT_NAME.fullmatch(name):
-            rule = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
+            rule = "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
             raise _invalid_field(
-                field, f"has the name {name[:80]!r}, which no component has: {rule}"
+                field, f"contains invalid component name {name[:80]!r}: expected {rule}"
             )
         if not (spec.target_version or spec.updater or spec.HasField("configuration")):
-            detail = (
-                "declares nothing: set target_version, configuration or updater, or leave it out"
-            )
+            detail = "is empty: set target_version, configuration or updater, or omit the component"
             raise _invalid_field(f"{field}.{name}", detail)
         if spec.updater not in ("", *UPDATERS, *REMOVALS):
             detail = f"must be one of {', '.join((*UPDATERS, *REMOVALS))}"
@@ -198,7 +195,8 @@ def _check_drift_rules(rules: drift_pb2.DriftRules) -> None:
     for field, severity in rules.severities.items():
         if severity == drift_pb2.DRIFT_SEVERITY_UNSPECIFIED or severity not in valid_severities:
             raise InvalidWrite(
-                f"spec.drift_rules.severities[{field[:80]}] is no severity; leave the field out for the usual one",
+                f"spec.drift_rules.severities[{field[:80]}] is not a valid severity; omit the entry "
+                "to use the default",
                 field="spec.drift_rules.severities",
             )
 
@@ -208,49 +206,56 @@ def _check_constraints(constraints: node_pb2.Constraints, field: str) -> None:
     if window and read_windows(window) is None:
         raise _invalid_field(
             f"{field}.constraints.maintenance_window",
-            f'{window[:80]!r} cannot be read; write it as in "Sun 02:00-04:00, Mon-Fri 01:00-05:00 Europe/Berlin"',
+            f'{window[:80]!r} is invalid; use a format such as "Sun 02:00-04:00, Mon-Fri 01:00-05:00 '
+            'Europe/Berlin"',
         )
     battery = constraints.min_battery_pct
     if battery > 100:
-        detail = f"is {battery}; it is a percentage, 0 to 100"
+        detail = f"must be a percentage from 0 to 100, got {battery}"
         raise _invalid_field(f"{field}.constraints.min_battery_pct", detail)
 
 
 def check_size(value: Message, field: str) -> None:
-    """Checks the size of a value that is stored in the log. Raises `InvalidWrite`."""
+    """Raises `InvalidWrite` if a value is too large to store in the log."""
     size = value.ByteSize()
     if size > MAX_VALUE_BYTES:
-        limit_text = f"at most {MAX_VALUE_BYTES} are allowed"
+        limit_text = f"limit {MAX_VALUE_BYTES}"
         raise _invalid_field(
-            field, f"is {size} bytes; {limit_text}: keep blobs elsewhere and name them by digest"
+            field,
+            f"is too large ({size} bytes, {limit_text}); store large data separately and reference it "
+            "by digest",
         )
 
 
 def check_relationship(spec: graph_pb2.RelationshipSpec) -> None:
-    """Checks a declared edge, as far as possible without the state. Raises `InvalidWrite`, which names the field."""
+    """Validates a relationship spec without reading the state. Raises `InvalidWrite` for the first invalid field."""
     check_size(spec, "spec")
     for end in ("from", "to"):
         set_fields = [f for f in (f"{end}_node", f"{end}_domain") if getattr(spec, f)]
         if len(set_fields) != 1:
             raise InvalidWrite(
-                f"exactly one of spec.{end}_node and spec.{end}_domain is to be given",
+                f"exactly one of spec.{end}_node and spec.{end}_domain must be set",
                 field=f"spec.{end}_node",
             )
         check_id(getattr(spec, set_fields[0]), f"spec.{set_fields[0]}")
     if (spec.from_node, spec.from_domain) == (spec.to_node, spec.to_domain):
-        raise InvalidWrite("an edge leads from one end to another, not to itself", field="spec")
+        raise InvalidWrite(
+            "the source and target of a relationship must be different", field="spec"
+        )
     if not graph_pb2.EDGE_TYPE_SIGNALING <= spec.type <= graph_pb2.EDGE_TYPE_MEMBER:
         type_names = ", ".join(graph_pb2.EdgeType.keys()[1 : graph_pb2.EDGE_TYPE_MEMBER + 1])
-        raise _invalid_field("spec.type", f"is required: one of {type_names}")
+        raise _invalid_field("spec.type", f"must be one of {type_names}")
     if spec.type == graph_pb2.EDGE_TYPE_MEMBER and not spec.to_domain:
-        raise InvalidWrite("a membership leads to a domain", field="spec.to_domain")
+        raise InvalidWrite(
+            "the target of a MEMBER relationship must be a domain", field="spec.to_domain"
+        )
     check_text(spec.description, "spec.description")
     _check_tags(spec.tags, "spec")
 
 
 def _check_tags(tags: Sequence[str], field: str) -> None:
     if len(tags) > MAX_TAGS:
-        raise _invalid_field(f"{field}.tags", f"holds more than {MAX_TAGS} tags")
+        raise _invalid_field(f"{field}.tags", f"has more than {MAX_TAGS} tags")
     for number, tag in enumerate(tags):
         if not tag or len(tag.encode()) > MAX_WORD_BYTES:
             detail = f"is empty or longer than {MAX_WORD_BYTES} bytes"
@@ -258,10 +263,10 @@ def _check_tags(tags: Sequence[str], field: str) -> None:
 
 
 def check_labels(labels: Mapping[str, str], field: str) -> None:
-    """Checks the labels of the message that is called `field`. Raises `InvalidWrite`."""
+    """Validates the labels of the message at path `field`. Raises `InvalidWrite` if they exceed a limit."""
     field = f"{field}.labels"
     if len(labels) > MAX_LABELS:
-        raise _invalid_field(field, f"holds more than {MAX_LABELS} labels")
+        raise _invalid_field(field, f"has more than {MAX_LABELS} labels")
     for name, value in labels.items():
         if not name or len(name.encode()) > MAX_WORD_BYTES:
             raise _invalid_field(

@@ -1,14 +1,19 @@
-"""Tells up to which time the state of a domain is known here, and whether its controller can be reached now.
+"""Determines how current this replica's data is for each domain, and whether the domain's controller is reachable.
 
-Domains served by this controller are known as far as its log is: up to now, unless this replica has lost its connection
-to the log. Another domain is known up to the last commit here that holds an event of its controller. If the links to
-that controller are up and in sync, the domain is known up to the last time when they were. So a domain without any
-events is known as well as a busy one.
+A domain's *as-of time* is the time up to which this replica knows the domain's state:
 
-This replica sees by itself whether the first link towards a domain's controller is up. For each further link it uses
-what the controller at the nearer end recorded (`hops.py`). That controller records a broken link only after a while. So
-a missing record means "up" only if all links before it have been up for at least that long: a controller that has just
-restarted does not know yet which peers are missing.
+- Local domains are as current as the log: up to now, unless this replica has lost its connection to the log.
+- A remote domain is known up to the last local commit that contains an event from its controller, or up to the last
+  time that all links to that controller were up and in sync. An idle domain is therefore as fresh as a busy domain.
+
+This replica observes the first link on a route directly. For each further link, it relies on the record written by the
+controller at the nearer end (`hops.py`), which reports a failure only after a delay.
+
+Invariant: the absence of a failure record means "up" only if every earlier link has been in sync for at least that
+delay. For example, on the route global -> region -> zone, a region that has just restarted does not know yet that the
+zone is disconnected. Global treats the zone as unreachable until the region has had time to report a failure.
+
+This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -28,11 +33,11 @@ from controller.fleet.facts import Facts, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
     hops_between,
-    is_kept_open,
+    is_continuous_link,
     is_manual,
+    parse_link_schedule,
     recorded_down_since_ms,
     recorded_link,
-    schedule_in,
 )
 from federation.events.clock import hlc_to_ms
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
@@ -41,45 +46,51 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import data_policy_pb2
 
 
-class Reach(Protocol):
-    """The links to other controllers."""
+class PeerReachability(Protocol):
+    """The live status of this replica's sync sessions with other controllers."""
 
     def link_up(self, controller: str) -> bool:
-        """Tells whether there is a session now with the next hop towards a controller."""
+        """Returns whether a sync session with the next hop towards `controller` is open."""
 
     def in_sync_since_s(self, controller: str) -> float | None:
-        """Returns since when the session with the next hop towards a controller is in sync, in monotonic seconds; None
-        if there is no such session. In sync means that everything which waited when the session began has arrived.
+        """Returns the monotonic time at which the session with the next hop towards `controller` caught up, or None.
+
+        A session has caught up once all events that were pending when it started have arrived.
         """
 
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
-        """Returns a time in monotonic seconds, or None. Everything that the next hop towards a controller reports
-        within `report_delay_s` was known here up to that time. None means that this process never knew it.
+        """Returns the monotonic time up to which this replica has complete information from the next hop towards
+        `controller`.
+
+        `report_delay_s` is how long that hop can take to report a change. Returns None if this process has never had
+        complete information from the hop.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class LiveView:
-    """The state at one moment. `now_s` is in monotonic seconds."""
+    """A replica's live node connections and sync sessions at the monotonic time `now_s`."""
 
     table: ConnectivityTable
-    reach: Reach
+    reach: PeerReachability
     now_s: float
 
 
-#: Time between the moment when one end of a link notices that the link is down, and the arrival of its record here.
+#: Allowance for a link failure record to reach this controller after the failure is detected.
 PROPAGATION_DELAY_S = 2.0
 
 
 class Freshness:
-    """Computes how fresh the data of domains is, for one answer. `now_ms` is milliseconds since the epoch.
+    """Computes and caches domain freshness for one request. Times are in milliseconds since the epoch.
 
-    `live_view` is the replica's live view at that time, or None if it has none. `past` holds the facts of a past time,
-    for an answer about that time. What this replica saw of its own links is then not known, so only recorded links
-    count.
-
-    `log_age_ms` is the time since this replica last knew that it had the complete log. `is_old` tells that this is too
-    long ago. In that case the present state of no domain is known.
+    Args:
+        state: The committed state.
+        own_domain: This controller's domain.
+        now_ms: The time to evaluate freshness at.
+        live_view: The replica's live connections, if available.
+        past: The historical state, for a point-in-time query. Only recorded link states are then used.
+        log_age_ms: The time since this replica last confirmed that it had the complete log.
+        is_old: Whether `log_age_ms` is so large that every domain must be treated as unreachable.
     """
 
     def __init__(
@@ -95,7 +106,7 @@ class Freshness:
     ) -> None:
         self._past = past
         self._is_old = is_old
-        #: The time up to which this replica knows the log, in milliseconds since the epoch.
+        #: The time up to which this replica's copy of the log is known to be complete.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
         self._unreachable_since: dict[str, int | None] = {}
@@ -108,24 +119,24 @@ class Freshness:
         self._restricted_data: dict[str, list[data_policy_pb2.RestrictedData]] = {}
 
     def as_of_ms(self, domain: str) -> int | None:
-        """Returns until when the domain is known (ms since the epoch); None if nothing of it has arrived."""
+        """Returns a domain's as-of time, or None if no events have been received from its controller."""
         if domain not in self._as_of_by_domain:
             self._as_of_by_domain[domain] = self._compute(domain)
         return self._as_of_by_domain[domain]
 
     def as_of(self, domain: str) -> Timestamp | None:
-        """Returns the result of `as_of_ms` as a message."""
+        """Returns a domain's as-of time as a protobuf `Timestamp`."""
         as_of_ms = self.as_of_ms(domain)
         return timestamp(as_of_ms) if as_of_ms is not None else None
 
     def confirmed_ms(self, domain: str, time_ms: int) -> int:
-        """Limits a time (ms since the epoch) to that up to which the links to a domain are seen to have been up."""
+        """Caps `time_ms` at the latest time at which the links to a reachable domain were confirmed to be up."""
         if self._live_view is None or not self.reachable(domain):
             return time_ms
         return min(time_ms, self.as_of_ms(domain) or time_ms)
 
     def oldest(self, domains: Iterable[str]) -> Timestamp | None:
-        """Returns the oldest as-of time of several domains, or None if one of them is not known at all."""
+        """Returns the oldest as-of time among `domains`, or None if any of them has no as-of time."""
         domain_ids, oldest_ms = list(domains), self.known_ms
         if not domain_ids:
             return None
@@ -137,15 +148,15 @@ class Freshness:
         return timestamp(oldest_ms)
 
     def unreachable_since_ms(self, domain: str) -> int | None:
-        """Returns since when a domain's controller cannot be reached, so that the domain's state is unknown, in
-        milliseconds since the epoch. Returns None if the controller can be reached, or if this cannot be determined.
+        """Returns when a domain's controller became unreachable, or None if it is reachable or its status is
+        unknown.
         """
         if domain not in self._unreachable_since:
             self._unreachable_since[domain] = self._cut_off_since_ms(domain)
         return self._unreachable_since[domain]
 
     def cut_off(self, domains: Sequence[str]) -> dict[str, int]:
-        """Returns the domains whose controllers cannot be reached, each with its `unreachable_since_ms`."""
+        """Maps each unreachable domain in `domains` to the time at which it became unreachable."""
         unreachable = {}
         for domain in domains if self._is_old else self._remote_domains(domains):
             since_ms = self.unreachable_since_ms(domain)
@@ -154,42 +165,44 @@ class Freshness:
         return unreachable
 
     def lost(self, domains: Sequence[str]) -> list[str]:
-        """Returns the domains that are `cut_off`, except those that sync periodically and are on time."""
+        """Returns the unreachable domains, excluding domains that are only waiting for their next scheduled sync."""
         return [domain for domain in self.cut_off(domains) if not self.schedules(domain)]
 
     def is_disconnected(self, domain: str) -> bool:
         """Returns whether a link towards a domain's controller is down.
 
-        Unlike `cut_off`, the result changes only with a sync session or a commit, and never with time alone.
+        Unlike `unreachable_since_ms`, the result changes only with a sync session or a commit, never with time alone.
         """
         return any(self.link_down_since_ms(hop) is not None for hop in self._hops_to(domain))
 
     def why_unknown(self, domains: Sequence[str]) -> list[str]:
-        """Returns a sentence for each domain that is `cut_off`."""
+        """Returns a human-readable explanation for each unreachable domain."""
         return [
             f"{domain} {'is between two syncs' if self.schedules(domain) else 'cannot be reached'}"
             for domain in self.cut_off(domains)
         ]
 
     def is_between_syncs(self, domain: str) -> bool:
-        """Tells whether a domain's controller cannot be reached only because links are closed until the next sync."""
+        """Returns whether a domain's controller is unreachable only because links are closed until their next sync."""
         if self.schedules(domain):
             return True
         hops = self._hops_to(domain)
-        down = [
+        down_hops = [
             hop
-            for passed, hop in enumerate(hops, 1)
-            if self.link_down_since_ms(hop, hops[passed:]) is not None
+            for position, hop in enumerate(hops, 1)
+            if self.link_down_since_ms(hop, hops[position:]) is not None
         ]
-        return bool(down) and not any(
-            is_kept_open(self._state.authority, hop)
+        return bool(down_hops) and not any(
+            is_continuous_link(self._state.authority, hop)
             or recorded_link(self._state, hop).reason == SYNC_OVERDUE
-            for hop in down
+            for hop in down_hops
         )
 
     def schedules(self, domain: str) -> Sequence[Schedule]:
-        """Returns the schedules of the periodic links towards a domain's controller, nearest first. Empty unless they
-        are on time, and are the only reason why it cannot be reached.
+        """Returns the schedules of the periodic links towards a domain's controller, nearest first.
+
+        The result is empty unless those links are on schedule and are the only reason that the controller is
+        unreachable.
         """
         if domain not in self._schedules:
             is_closed = not self._is_old and self.unreachable_since_ms(domain) is not None
@@ -197,33 +210,35 @@ class Freshness:
         return self._schedules[domain]
 
     def next_sync_ms(self, domain: str) -> int | None:
-        """Returns when the first of `schedules` is due, in milliseconds since the epoch; None if there is none."""
+        """Returns when the nearest scheduled link towards a domain next syncs, or None if there is no such link."""
         return next((schedule.next_ms for schedule in self.schedules(domain)), None)
 
     def link_schedule(self, hop: Hop) -> Schedule | None:
-        """Returns the schedule of a link that is closed until its next periodic sync, as its nearer end recorded it."""
-        return schedule_in(recorded_link(self._past or self._state, hop))
+        """Returns the recorded schedule of a link that is closed until its next periodic sync, otherwise None."""
+        return parse_link_schedule(recorded_link(self._past or self._state, hop))
 
     def restricted_data(self, domain: str) -> Sequence[data_policy_pb2.RestrictedData]:
-        """Returns what is missing here of a domain, because a data policy keeps it elsewhere."""
+        """Returns the kinds of a domain's data that a data policy withholds from this controller."""
         if domain not in self._restricted_data:
             self._restricted_data[domain] = [
-                data_policy_pb2.RestrictedData(kind=kind, domain=keeper)
+                data_policy_pb2.RestrictedData(kind=kind, domain=policy_domain)
                 for kind in (BLOBS, OBSERVATIONS)
-                if (keeper := restricting_domain(self._state, kind, domain, self.own_domain))
+                if (policy_domain := restricting_domain(self._state, kind, domain, self.own_domain))
             ]
         return self._restricted_data[domain]
 
     def reachable(self, domain: str) -> bool | None:
-        """Tells whether a domain's controller can be reached; None if it is this one, or that is unknown."""
+        """Returns whether a domain's controller is reachable, or None if the domain is local or its status is
+        unknown.
+        """
         if self.unreachable_since_ms(domain) is not None:
             return False
-        # A link that breaks is recorded, so that without a record it was up.
-        is_seen = self._live_view is not None or self._past is not None
-        return True if is_seen and self._hops_to(domain) else None
+        # Link failures are always recorded, so a link with no failure record was up.
+        has_link_data = self._live_view is not None or self._past is not None
+        return True if has_link_data and self._hops_to(domain) else None
 
     def measured(self, node: str) -> LinkMeasurements | None:
-        """Returns the measurements of a node's link to this replica, or None if it has no link here."""
+        """Returns live measurements of a node's connection, or None if this replica does not track the node."""
         if self._live_view is None:
             return None
         return self._live_view.table.measured(node, self._live_view.now_s)
@@ -234,11 +249,11 @@ class Freshness:
         return self.now_ms - max(0, int((now_s - monotonic_s) * 1000))
 
     def link_down_since_ms(self, hop: Hop, rest: Sequence[Hop] = ()) -> int | None:
-        """Returns since when a link between two controllers is down, or not in sync for long enough, in milliseconds
-        since the epoch. Returns None if the link is up, or if nothing is recorded about it.
+        """Returns when a link between two controllers went down, or None if it is up or has no record.
 
-        `rest` holds the hops that follow on a path over this link. The result then tells since when the link gives no
-        information about the controller at the end of that path.
+        A link that has not been in sync for long enough is treated as down. `rest` lists any further hops on the route.
+        If it is given, the result is when the link stopped providing information about the last controller on the
+        route.
         """
         if self._past is not None:
             return recorded_down_since_ms(self._past, hop)
@@ -249,7 +264,7 @@ class Freshness:
                 return None
             heard_ms = self._last_heard().get((hop, *rest)[-1].far, 0)
             if since_s is None and self._live_view.reach.link_up(hop.far):
-                # What arrives now is the backlog of the outage, and says nothing about the present.
+                # The session is still delivering the outage backlog, so arrival times do not indicate fresh data.
                 heard_ms = min(heard_ms, recorded_down_since_ms(self._state, hop) or heard_ms)
             if not rest and (schedule := self.link_schedule(hop)) is not None:
                 heard_ms = max(heard_ms, min(schedule.last_ms, self.known_ms))
@@ -259,15 +274,16 @@ class Freshness:
         return max(since_ms or 0, self._carried_until_ms(hop)) or since_ms
 
     def _is_carried(self, hop: Hop) -> bool:
-        """Tells whether a hop is a manual link that is closed now."""
+        """Returns whether a hop is a manually synced link that is currently closed."""
         if self._past is not None or not is_manual(self._state.authority, hop):
             return False
         return recorded_link(self._state, hop).state != facts_pb2.PEER_LINK_STATE_UP
 
     def _carried_until_ms(self, hop: Hop) -> int:
-        """Returns when the newest event from beyond a closed manual link was made; 0 for other links, or without one.
+        """Returns the write time of the newest event received over a closed manual link, or 0 if not applicable.
 
-        Bundles leave no record of the link, and their events may have waited at other links since.
+        Bundles leave no link record, and their arrival time is misleading because they may have been delayed on the
+        way.
         """
         if not self._is_carried(hop):
             return 0
@@ -275,34 +291,34 @@ class Freshness:
 
     @cached_property
     def _last_made_ms(self) -> dict[str, int]:
-        made: dict[str, int] = {}
-        for stream, held in self._state.streams.items():
+        write_times_ms: dict[str, int] = {}
+        for stream, stream_state in self._state.streams.items():
             time_ms, writer = (
-                hlc_to_ms(held.index.made_by(len(held.index) - 1)),
+                hlc_to_ms(stream_state.index.made_by(len(stream_state.index) - 1)),
                 stream.origin.controller,
             )
-            made[writer] = max(time_ms, made.get(writer, 0))
-        return made
+            write_times_ms[writer] = max(time_ms, write_times_ms.get(writer, 0))
+        return write_times_ms
 
     def _cut_off_since_ms(self, domain: str) -> int | None:
-        """Returns the earliest time at which a hop on the path failed. Nothing beyond that hop was known after it."""
+        """Returns the earliest time at which any hop on the route to a domain failed, or None if all hops are up."""
         if self._controller_of(domain) == self._state.controller:
             return self.known_ms if self._is_old else None
         since_times_ms = [self.known_ms] if self._is_old else []
         hops = self._hops_to(domain)
         since_times_ms += [
             since_ms
-            for passed, hop in enumerate(hops, 1)
-            if (since_ms := self.link_down_since_ms(hop, hops[passed:])) is not None
+            for position, hop in enumerate(hops, 1)
+            if (since_ms := self.link_down_since_ms(hop, hops[position:])) is not None
         ]
         return min(since_times_ms, default=None)
 
     def _schedules_of(self, hops: Sequence[Hop]) -> Sequence[Schedule]:
-        """Returns the schedules of the closed links on a path; none if one of its links has failed."""
+        """Returns the schedules of the closed links on a route, or an empty sequence if any link has failed."""
         schedules = []
         for hop in hops:
             link = recorded_link(self._past or self._state, hop)
-            if (schedule := schedule_in(link)) is not None:
+            if (schedule := parse_link_schedule(link)) is not None:
                 schedules.append(schedule)
             elif (
                 link.state == facts_pb2.PEER_LINK_STATE_DOWN
@@ -313,24 +329,26 @@ class Freshness:
         return schedules
 
     def _is_seen_down(self, hop: Hop) -> bool:
-        """Tells whether a hop is a link of this replica, and has no session now."""
+        """Returns whether a hop is one of this replica's own links and has no open session."""
         live_view = self._live_view if self._past is None else None
         is_own = hop.near == self._state.controller
         return is_own and live_view is not None and not live_view.reach.link_up(hop.far)
 
     def _known_until_ms(self, live_view: LiveView, controller: str, report_delay_s: float) -> int:
-        """Returns until when the next hop to a controller had delivered everything (ms since the epoch); 0: never."""
+        """Returns the time up to which the next hop towards a controller has delivered all events, or 0 if it never
+        has.
+        """
         known_s = live_view.reach.known_until_s(controller, report_delay_s)
         return min(self.wall_ms(known_s), self.known_ms) if known_s is not None else 0
 
     def _report_delay_s(self, hop_count: int) -> float:
-        """Returns the seconds that it takes to learn of a failed link `hop_count` hops behind another one."""
+        """Returns how long it can take to learn that a link `hop_count` hops further along the route has failed."""
         if self._live_view is None:
             return hop_count * (AUTONOMOUS_AFTER_S + PROPAGATION_DELAY_S)
         return hop_count * (self._live_view.table.default.autonomous_after_s + PROPAGATION_DELAY_S)
 
     def _hops_to(self, domain: str) -> list[Hop]:
-        """Returns the hops to a domain's controller; only the first if the tree in between is not known."""
+        """Returns the hops to a domain's controller. If the route is unknown, a single direct hop is assumed."""
         controller = self._controller_of(domain)
         if controller in ("", self._state.controller):
             return []
@@ -356,33 +374,37 @@ class Freshness:
         return max(heard_ms, self._known_until_ms(self._live_view, hops[0].far, report_delay_s))
 
     def _remote_domains(self, domains: Sequence[str]) -> list[str]:
-        """Returns the domains that another controller serves, and that are not retired. Often there are none; this is
-        checked first.
-        """
-        own = self._state.authority.domains_represented_by(self._state.controller)
-        if own.issuperset(domains):
+        """Returns the domains that another controller serves, excluding retired domains."""
+        local_domains = self._state.authority.domains_represented_by(self._state.controller)
+        if local_domains.issuperset(domains):
             return []
-        return [d for d in domains if d not in own and not is_retired(self._past or self._state, d)]
+        return [
+            d
+            for d in domains
+            if d not in local_domains and not is_retired(self._past or self._state, d)
+        ]
 
     def _controller_of(self, domain: str) -> str:
-        """Returns the controller that serves a domain: its own, or that of the nearest domain above."""
-        above = self._state.authority.controllers_above(domain)
-        if above:
-            return above[0]
+        """Returns the controller that serves a domain: the domain's own controller, or else its nearest ancestor's."""
+        controllers = self._state.authority.controllers_above(domain)
+        if controllers:
+            return controllers[0]
         record = self._state.authority.records.get(domain)
         return record.master_of_record if record is not None else ""
 
     def _last_heard(self) -> dict[str, int]:
         if self._last_heard_ms is None:
-            heard: dict[str, int] = {}
+            arrival_times_ms: dict[str, int] = {}
             for stream, stream_state in self._state.streams.items():
                 time_ms = stream_state.index.time_ms_of(stream_state.received)
                 if time_ms is not None and time_ms > self.now_ms and self._past is None:
-                    # This controller's clock was ahead when the event arrived. Use the last event that arrived before
-                    # the present time.
-                    before = stream_state.index.first_after(self.now_ms) - 1
-                    time_ms = stream_state.index.time_ms_of(before) if before else None
-                if time_ms is not None and time_ms > heard.get(stream.origin.controller, 0):
-                    heard[stream.origin.controller] = time_ms
-            self._last_heard_ms = heard
+                    # This controller's clock was ahead when the event arrived. Use the last event whose arrival time is
+                    # not in the future.
+                    sequence = stream_state.index.first_after(self.now_ms) - 1
+                    time_ms = stream_state.index.time_ms_of(sequence) if sequence else None
+                if time_ms is not None and time_ms > arrival_times_ms.get(
+                    stream.origin.controller, 0
+                ):
+                    arrival_times_ms[stream.origin.controller] = time_ms
+            self._last_heard_ms = arrival_times_ms
         return self._last_heard_ms

@@ -1,7 +1,7 @@
-"""Keeps the latest transitions of each node's connectivity, lifecycle and attestation, and the latest updates.
+"""Retains each node's recent connectivity, lifecycle and attestation transitions, and its recent updates.
 
-The history is built from the log, commit by commit. A replay of the log gives the same result. Transitions stay in
-memory until a store has saved them, or for good if there is no store.
+The history is built from the log one commit at a time, so replaying the log reproduces it. Transitions stay in memory
+until the store has saved them, or permanently if there is no store.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 
-from controller.fleet.facts import domains_of
+from controller.fleet.facts import subject_domains
 from controller.fleet.twin.updates import is_installation
 from federation.events.aspects import ATTESTATION, LOCAL_EVENT
 from federation.events.codec import Write
@@ -18,23 +18,23 @@ from federation.events.identifiers import Aspect, B, Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 
-#: Transitions kept for each node and aspect: a month for a node that connects and disconnects daily, about 20 KiB.
+#: Number of transitions retained per node and aspect. About 20 KiB, or a month for a node that reconnects daily.
 MAX_TRANSITIONS = 64
 
-#: Number of transitions in memory, for each node and domain, above which the oldest are dropped. It is well above
-#: `MAX_TRANSITIONS`, so that this happens rarely.
-TRIM_ABOVE = 4 * MAX_TRANSITIONS
+#: The in-memory history of a node in a domain is trimmed when it exceeds this length. The threshold is well above
+#: `MAX_TRANSITIONS`, so that trimming is rare.
+TRIM_THRESHOLD = 4 * MAX_TRANSITIONS
 
-#: Maps (domain, subject) to transitions in the order of arrival.
+#: Maps (domain, subject) to its transitions in arrival order.
 Transitions = Mapping[tuple[str, str], list[Write]]
 
 
-#: Returns the stored transitions of one subject in one domain, in the order of arrival.
+#: Loads the stored transitions for a domain and subject, in arrival order.
 PastTransitions = Callable[[str, str], list[Write]]
 
 
 class Histories:
-    """The transitions of all nodes, kept separately for each aspect."""
+    """The transition history of every node, by aspect."""
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
@@ -43,12 +43,13 @@ class Histories:
         self._saving: dict[tuple[str, str], list[Write]] = {}
 
     def attach(self, past: PastTransitions) -> None:
-        """Sets the store of older transitions."""
+        """Sets the function that loads saved transitions from the store."""
         self._past = past
 
     def record_commit(self, applied: AppliedCommit) -> None:
-        """Adds the transitions of one commit. When a node moves to another domain, its transitions are copied there.
-        Such copies are skipped if the originals are known.
+        """Adds the transitions from one commit.
+
+        Moving a node copies its records to the new domain. Those copies are skipped if the originals are already known.
         """
         for key, write in applied.transitions:
             if key.aspect == ATTESTATION and write.body_as(ATTESTATION).renewal:
@@ -61,22 +62,24 @@ class Histories:
                 continue
             transitions = self._unsaved.setdefault((key.domain, key.subject), [])
             transitions.append(write)
-            if len(transitions) > TRIM_ABOVE:
-                transitions[:] = newest(transitions)
+            if len(transitions) > TRIM_THRESHOLD:
+                transitions[:] = trim_transitions(transitions)
 
     def of(self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
-        """Returns the transitions of one aspect of a subject, in the order in which they happened."""
-        dated = [
+        """Returns a subject's transitions for one aspect, in chronological order."""
+        stamped_writes = [
             (self._state.effective_stamp(Key(domain, subject, aspect), write), write)
             for domain, write in self._all(subject)
             if write.aspect == aspect
         ]
-        return [write for _, write in sorted(dated[-MAX_TRANSITIONS:], key=itemgetter(0))]
+        return [write for _, write in sorted(stamped_writes[-MAX_TRANSITIONS:], key=itemgetter(0))]
 
-    # Hand-over to the store.
+    # Persistence.
 
     def take_unsaved(self) -> Transitions:
-        """Returns the transitions added since the last call, to be saved. They are kept until `mark_saved`."""
+        """Returns the transitions added since the last call. They stay readable until the caller saves them and calls
+        `mark_saved`.
+        """
         self._saving, self._unsaved = self._unsaved, {}
         return self._saving
 
@@ -85,8 +88,8 @@ class Histories:
         self._saving = {}
 
     def _all(self, subject: str) -> Iterable[tuple[str, Write]]:
-        """Yields all known transitions of a subject, each with its domain."""
-        for domain in domains_of(self._state, subject):
+        """Yields (domain, write) for every known transition of a subject."""
+        for domain in subject_domains(self._state, subject):
             history_key = (domain, subject)
             past = self._past(*history_key) if self._past is not None else []
             stored_ids = {(write.origin, write.sequence, write.aspect) for write in past}
@@ -97,7 +100,7 @@ class Histories:
             yield from ((domain, write) for write in self._unsaved.get(history_key, ()))
 
 
-def newest(writes: Iterable[Write]) -> list[Write]:
+def trim_transitions(writes: Iterable[Write]) -> list[Write]:
     """Returns the last `MAX_TRANSITIONS` writes of each aspect, in their original order."""
     retained: list[Write] = []
     count: Counter[str] = Counter()

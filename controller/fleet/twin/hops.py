@@ -1,8 +1,7 @@
-"""Finds the path between two controllers along the domain tree, hop by hop, and tells since when a hop is down.
+"""Finds the route between two controllers in the domain tree, and reads the recorded state of each hop.
 
-Both ends of a link record its state in the domain of the lower end: the parent about its child, and the child about its
-parent (`souverix.internal.v1.PeerLink`). For each hop, this module uses the record of the nearer end, because events
-of that end still arrive here when the link is down.
+Both ends of a link record its state in the child's domain (`souverix.internal.v1.PeerLink`). This module uses the
+record from the nearer end, whose events still reach this controller while the link is down.
 """
 
 from __future__ import annotations
@@ -18,87 +17,89 @@ from federation.rules.authority import AuthorityTable
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
 
-#: Sync modes in which a link is always up.
+#: Sync modes in which a link is expected to stay up.
 CONTINUOUS: Final = (authority_pb2.SYNC_MODE_UNSPECIFIED, authority_pb2.SYNC_MODE_CONTINUOUS)
 
 
 class Hop(NamedTuple):
-    """A link between two controllers, from the nearer one to the farther one."""
+    """A link between two controllers, directed away from the local controller."""
 
     near: str
     far: str
-    #: Domain of the lower end.
+    #: The domain of the link's child controller.
     domain: str
 
 
 def controller_chain(table: AuthorityTable, domain: str) -> list[tuple[str, str]]:
-    """Returns the domains from the root to `domain` that have their own controller, each with that controller."""
+    """Returns (domain, controller) for each domain from the root down to `domain` that has its own controller."""
     records = map(table.record_of, table.path_of(domain) or ())
-    return [(each.domain, each.controller) for each in records if each and each.controller]
+    return [
+        (record.domain, record.controller) for record in records if record and record.controller
+    ]
 
 
 def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Hop]:
-    """Returns the links between the controllers of two domains, nearest first. The list is empty if both have the same
-    controller, or if the path is not known here.
+    """Returns the links between the controllers of two domains, nearest first.
+
+    The list is empty if the domains share a controller or the route is unknown.
     """
-    own, other = controller_chain(table, own_domain), controller_chain(table, domain)
-    shared = 0
-    for one, another in zip(own, other, strict=False):
-        if one != another:
+    own_chain, target_chain = controller_chain(table, own_domain), controller_chain(table, domain)
+    common_length = 0
+    for own_entry, target_entry in zip(own_chain, target_chain, strict=False):
+        if own_entry != target_entry:
             break
-        shared += 1
-    if not shared:
+        common_length += 1
+    if not common_length:
         return []
-    up = [
-        Hop(own[index][1], own[index - 1][1], own[index][0])
-        for index in range(len(own) - 1, shared - 1, -1)
+    upstream_hops = [
+        Hop(own_chain[index][1], own_chain[index - 1][1], own_chain[index][0])
+        for index in range(len(own_chain) - 1, common_length - 1, -1)
     ]
-    down = [
-        Hop(other[index - 1][1], other[index][1], other[index][0])
-        for index in range(shared, len(other))
+    downstream_hops = [
+        Hop(target_chain[index - 1][1], target_chain[index][1], target_chain[index][0])
+        for index in range(common_length, len(target_chain))
     ]
-    return up + down
+    return upstream_hops + downstream_hops
 
 
-def is_kept_open(table: AuthorityTable, hop: Hop) -> bool:
-    """Tells whether a link is meant to be up at all times, and not only for syncs."""
+def is_continuous_link(table: AuthorityTable, hop: Hop) -> bool:
+    """Returns whether a link is configured for continuous sync."""
     record = table.records.get(hop.domain)
     return record is None or record.sync.mode in CONTINUOUS
 
 
 def is_manual(table: AuthorityTable, hop: Hop) -> bool:
-    """Tells whether events cross a link only by bundles, or when somebody asks for a sync."""
+    """Returns whether a link syncs only through bundles or on request."""
     record = table.records.get(hop.domain)
     return record is not None and record.sync.mode == authority_pb2.SYNC_MODE_MANUAL
 
 
 def link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
-    """Returns the key under which the nearer end records the hop."""
+    """Returns the key under which the nearer controller records a hop's state."""
     return Key(hop.domain, f"controllers/{hop.far}", PEER_LINK)
 
 
 def recorded_link(facts: Facts, hop: Hop) -> facts_pb2.PeerLink:
-    """Returns what the nearer end has recorded about a hop; an empty record if there is nothing."""
+    """Returns the nearer controller's record of a hop, or an empty message if there is none."""
     write = facts.winner(link_key(hop))
     if write is None or write.origin.controller != hop.near:
         return facts_pb2.PeerLink()
     return write.body()
 
 
-def schedule_in(link: facts_pb2.PeerLink) -> Schedule | None:
-    """Returns the schedule of a link that is closed until its next periodic sync; None for any other link."""
+def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:
+    """Returns the schedule of a link that is closed until its next periodic sync, or None for any other link."""
     if not link.HasField("next_sync_time"):
         return None
     return Schedule.recorded(link.last_heard_time, link.next_sync_time, link.sync_interval)
 
 
 def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.inf) -> int | None:
-    """Returns since when the nearer end has not heard the farther one, in milliseconds since the epoch. Returns None if
-    the link is up, or if nothing is recorded about it.
+    """Returns when a hop went down, in milliseconds since the epoch, or None if it is up or has no record.
 
-    A link that is recorded as up counts as up only if that record arrived here by `up_before_ms`. Clocks of controllers
-    can differ, so the result is the earliest of three times: when the peer was last heard, the record's effective time
-    minus the silence before it, and the arrival of the record here.
+    A record that shows the link as up is only trusted if it arrived by `up_before_ms`. To tolerate clock skew, the
+    result is the earliest of three times: the recorded last contact, the record's effective time minus the preceding
+    silence, and the record's local arrival time.
     """
     key = link_key(hop)
     write = facts.winner(key)

@@ -1,7 +1,7 @@
-"""Tells the measurements in a node's report from the rest of it.
+"""Separates the measurements in a node's report from its other fields.
 
-A field is a measurement if the contract marks it with the option `measured`. A change of any other field, also of one
-that only a later release knows, changes the node's facts.
+A field is a measurement if the API schema marks it with the `measured` option. A change to any other field, including
+an unknown field from a newer release, is treated as a change in the node's state.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from federation.events.invalid_values import build_field_sanitizer
 from souverix.v1 import node_pb2, options_pb2
 
 
-class Change(enum.Flag):
-    """What has changed for a node."""
+class NodeChange(enum.Flag):
+    """The kinds of change that can affect a node."""
 
     NOTHING = 0
-    #: It has a new report, which differs from the last one only in its time and its measurements.
+    #: The node sent a report that differs from the previous report only in its timestamp and measurements.
     MEASUREMENTS = enum.auto()
-    #: A policy of its domain, or of a domain above.
+    #: A policy changed in the node's domain or an ancestor.
     POLICIES = enum.auto()
     #: Anything may have changed.
     FACTS = enum.auto()
-    #: A step has advanced, and no pin has changed. Only rollouts depend on this.
+    #: An assignment step advanced without changing a pin. Only rollouts depend on this.
     PROGRESS = enum.auto()
 
 
@@ -36,7 +36,7 @@ _MEASURED_OPTION: Any = options_pb2.measured
 
 
 def is_measured(field: FieldDescriptor) -> bool:
-    """Tells whether a field of a report is a measurement."""
+    """Returns whether a report field is a measurement."""
     return bool(field.GetOptions().Extensions[_MEASURED_OPTION])
 
 
@@ -47,37 +47,39 @@ def clear_measurements(report: node_pb2.ActualState) -> None:
 
 
 def remove_invalid_measurements(report: node_pb2.ActualState) -> None:
-    """Does for the measurements of a report what `remove_invalid` does for all of it."""
+    """Removes invalid values from a report's measurement fields, leaving the other fields unchecked."""
     for remove in _REMOVERS:
         remove(report)
 
 
-def digest_of_report(report: node_pb2.ActualState) -> int:
+def hash_report(report: node_pb2.ActualState) -> int:
     """Returns a signed 64-bit hash of a report."""
     data = report.SerializeToString(deterministic=True)
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), signed=True)
 
 
-#: Changes one field of a message.
+#: A function that modifies one field of a message.
 _Action = Callable[[Any], object]
 
 
-def _actions(
+def _build_actions(
     message: Any, action_for: Callable[[FieldDescriptor], _Action | None]
 ) -> list[_Action]:
-    """Returns the actions for all measurements in a type of message, at any depth."""
+    """Builds an action for every measurement field in a message type, including nested fields."""
     actions: list[_Action | None] = []
     for field in message.fields:
-        inner = field.message_type
+        field_type = field.message_type
         if is_measured(field):
             actions.append(action_for(field))
-        elif inner is not None and inner.file.package == message.file.package:
-            below = [] if inner.GetOptions().map_entry else _actions(inner, action_for)
-            actions.append(_within(field, below) if below else None)
+        elif field_type is not None and field_type.file.package == message.file.package:
+            nested_actions = (
+                [] if field_type.GetOptions().map_entry else _build_actions(field_type, action_for)
+            )
+            actions.append(_build_nested_action(field, nested_actions) if nested_actions else None)
     return list(filter(None, actions))
 
 
-def _within(field: FieldDescriptor, actions: list[_Action]) -> _Action:
+def _build_nested_action(field: FieldDescriptor, actions: list[_Action]) -> _Action:
     name, is_repeated = field.name, field.is_repeated
 
     def act_within(message: Any) -> None:
@@ -91,5 +93,5 @@ def _within(field: FieldDescriptor, actions: list[_Action]) -> _Action:
 
 
 _REPORT: Final = node_pb2.ActualState.DESCRIPTOR
-_CLEARERS: Final = _actions(_REPORT, lambda field: methodcaller("ClearField", field.name))
-_REMOVERS: Final = _actions(_REPORT, build_field_sanitizer)
+_CLEARERS: Final = _build_actions(_REPORT, lambda field: methodcaller("ClearField", field.name))
+_REMOVERS: Final = _build_actions(_REPORT, build_field_sanitizer)

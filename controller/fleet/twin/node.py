@@ -1,6 +1,6 @@
-"""Composes `Node`, the twin of a node as clients see it. Drift is computed in `drift.py`.
+"""Builds the `Node` API resource, which is the node's digital twin. Drift is computed in `drift.py`.
 
-All values are read through `Facts`. So the result of a write that is only validated can be shown, too.
+All values are read through `Facts`, so the result of a dry run can be shown too.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from controller.fleet.facts import (
     Facts,
     Home,
     Winners,
-    authority_in,
     compute_resource_etag,
     effective_ms,
     exists,
     find_conflicted_aspects,
+    get_authority_table,
     home_of,
     is_unconfirmed,
     select_winners,
@@ -64,12 +64,13 @@ from federation.state.table import Aspects
 from souverix.internal.v1 import aspect_pb2, facts_pb2
 from souverix.v1 import attestation_pb2, authority_pb2, node_pb2
 
-#: How long dropped reports need attention, so that somebody sees them the next day. Then the counts begin again.
-DROPS_MATTER_S = 86_400.0
+#: How long dropped reports stay in the attention queue, so that an operator sees them the next day. The counts then
+#: reset.
+DROPPED_REPORTS_WINDOW_S = 86_400.0
 
 
 def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None:
-    """Fills `trust.runtime_attestation`. It stays empty for a node that was never attested."""
+    """Populates `trust.runtime_attestation`, unless the node has never been attested."""
     write = winners.get(ATTESTATION)
     if write is None:
         return
@@ -84,16 +85,17 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
     for field in ("initial_time", "last_verified_time", "expire_time"):
         if recorded.HasField(field):
             getattr(attestation, field).CopyFrom(getattr(recorded, field))
-    attestation.failed_registers.extend(each.register for each in recorded.findings)
+    attestation.failed_registers.extend(finding.register for finding in recorded.findings)
 
 
 def fill_authority(
     view: authority_pb2.AuthorityView, facts: Facts, domain: str, declared: Write | None = None
 ) -> None:
-    """Fills an empty message with the authority over a domain. Does nothing if no authority record has arrived here.
-    `declared` is the winning write of desired state; the view shows its time if the master-of-record made it.
+    """Populates `view` from a domain's authority record, if this controller has the record.
+
+    `declared` is the winning desired-state write. Its time is included if the master-of-record wrote it.
     """
-    table = authority_in(facts)
+    table = get_authority_table(facts)
     record = table.records.get(domain)
     if record is None:
         return
@@ -108,12 +110,14 @@ def fill_authority(
 
 
 def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
-    """Fills `supply_chain` and `trust.sbom_lineage`, after the declared and the reported state of `node`."""
+    """Populates `supply_chain` and `trust.sbom_lineage`. The node's declared and reported state must already be
+    populated.
+    """
     if node.spec.HasField("hardware"):
         node.supply_chain.hardware.CopyFrom(node.spec.hardware)
         names = (field.name for field, _ in node.spec.hardware.ListFields())
         if declared := ", ".join(name for name in names if name not in REPORTED_FIELDS):
-            node.supply_chain.hardware_caveat = f"declared, and not verified: {declared}"
+            node.supply_chain.hardware_caveat = f"declared but not verified: {declared}"
     write = winners.get(NODE_SBOM)
     if write is None:
         return
@@ -139,15 +143,15 @@ WRITABLE_ASPECTS: tuple[Aspect, ...] = (
     DRIFT_WAIVER,
 )
 
-#: Aspects that a controller may write in place of the master-of-record. Such writes are marked as unconfirmed.
+#: Aspects that a controller may write on behalf of the master-of-record. Such writes are marked as unconfirmed.
 DECLARED_ASPECTS: tuple[Aspect, ...] = (NODE_SPEC, DESIRED_STATE, DRIFT_WAIVER)
 
-#: Aspects that only tell what happened. No read model and no watch depends on them, so they cost nothing there.
+#: Aspects that only record history. Read models and watches ignore them.
 HISTORY_ASPECTS = tuple(
     aspect for aspect in DECLARED if aspect.options.history == aspect_pb2.HISTORY_ONLY
 )
 
-#: All aspects that `Node` is composed of. Those of the etag come first.
+#: All aspects that make up a `Node`, starting with the aspects that the etag covers.
 NODE_ASPECTS = WRITABLE_ASPECTS + tuple(
     aspect
     for aspect in DECLARED
@@ -155,7 +159,7 @@ NODE_ASPECTS = WRITABLE_ASPECTS + tuple(
     and aspect not in (*WRITABLE_ASPECTS, *HISTORY_ASPECTS)
 )
 
-#: Aspects that are fields of `Node` as they are.
+#: Aspects that are copied unchanged into the `Node` field of the same name.
 _COPIED_ASPECTS: tuple[Aspect, ...] = (
     ACTUAL_STATE,
     INVENTORY,
@@ -167,19 +171,21 @@ _COPIED_ASPECTS: tuple[Aspect, ...] = (
 
 
 class NodeAt(NamedTuple):
-    """An existing node and the domain it lives in."""
+    """An existing node and its home domain."""
 
     subject: str
     home: Home
 
     @property
     def node_id(self) -> str:
-        """The plain id."""
+        """The node ID, without the "nodes/" prefix."""
         return self.subject.partition("/")[2]
 
 
 def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
-    """Returns a node, or None if it is deleted, or not known here. `within` is as for `home_of`."""
+    """Looks up a node, or returns None if it is deleted or unknown. If IDs collide, prefers a node in the subtree
+    `within`.
+    """
     home = home_of(facts, subject, within)
     if home is None or not exists(facts, home.domain, subject):
         return None
@@ -187,42 +193,52 @@ def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
 
 
 def node_etag(facts: Facts, domain: str, subject: str) -> str:
-    """Returns the etag of a node. It changes with each client write to the node."""
+    """Returns a node's etag, which changes with every client write to the node."""
     return compute_resource_etag(facts, siblings_by_key(facts, domain, subject, WRITABLE_ASPECTS))
 
 
 def compose_node(facts: Facts, node_at: NodeAt, freshness: Freshness) -> node_pb2.Node:
-    """Returns the twin of a node, composed from the facts of the domain it lives in."""
+    """Builds a node's twin from the records in its home domain."""
     node = node_pb2.Node()
     fill_node(node, facts, node_at, freshness)
     return node
 
 
 def fill_node(node: node_pb2.Node, facts: Facts, node_at: NodeAt, freshness: Freshness) -> None:
-    """Fills an empty message as `compose_node` does."""
+    """Populates the empty message `node` with the twin of `node_at`, using `freshness` for time-dependent fields."""
     values = siblings_by_key(facts, node_at.home.domain, node_at.subject, NODE_ASPECTS)
     winners = select_winners(facts, values)
-    fill_written(node, facts, node_at, values, winners)
-    fill_present(node, facts, winners, freshness)
+    fill_stored_fields(node, facts, node_at, values, winners)
+    fill_dynamic_fields(node, facts, winners, freshness)
 
 
-def fill_written(
+def fill_stored_fields(
     node: node_pb2.Node,
     facts: Facts,
     node_at: NodeAt,
     values: Sequence[tuple[Key, Siblings]],
     winners: Winners,
 ) -> None:
-    """Fills the fields that depend only on the node's own events, unless an aspect has concurrent values."""
+    """Populates the fields that depend only on the node's own events.
+
+    The result can be cached, unless an aspect has concurrent values.
+
+    Args:
+        node: The empty message to populate.
+        facts: The replicated state.
+        node_at: The node's subject and home domain.
+        values: The concurrent values of each aspect, in `NODE_ASPECTS` order.
+        winners: The winning write of each aspect.
+    """
     node.name = node_at.subject
     node.id = node_at.node_id
     node.domain = node_at.home.domain
     node.etag = compute_resource_etag(facts, values[: len(WRITABLE_ASPECTS)])
     node.placement_epoch = node_at.home.epoch
-    disputed = find_conflicted_aspects(facts, values)
-    if node_at.home.disputed and PLACEMENT not in disputed:
-        disputed.append(PLACEMENT)
-    node.conflicted_aspects.extend(disputed)
+    conflicted_aspects = find_conflicted_aspects(facts, values)
+    if node_at.home.disputed and PLACEMENT not in conflicted_aspects:
+        conflicted_aspects.append(PLACEMENT)
+    node.conflicted_aspects.extend(conflicted_aspects)
     _fill_declared(node, winners)
     _fill_reported(node, winners)
     fill_recorded_link(node, winners)
@@ -230,9 +246,14 @@ def fill_written(
     _fill_times(node, facts, node_at, winners)
 
 
-def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness) -> None:
-    """Fills the fields that also depend on the current time, the domain tree, the links, or confirmations."""
-    node.unconfirmed = any_unconfirmed(facts, node.domain, winners)
+def fill_dynamic_fields(
+    node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
+) -> None:
+    """Populates the fields that depend on the current time, the domain tree, link states or write confirmations.
+
+    `node` must already have been populated by `fill_stored_fields` with the same `winners`.
+    """
+    node.unconfirmed = has_unconfirmed_writes(facts, node.domain, winners)
     as_of_ms = freshness.as_of_ms(node.domain)
     if as_of_ms is not None:
         set_time(node.as_of_time, as_of_ms)
@@ -246,7 +267,7 @@ def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness:
 def _fill_last_contact(
     node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
 ) -> None:
-    """Advances heartbeat time and uptime to the last contact that is known here. Nodes do not report their changes."""
+    """Advances the heartbeat time and uptime to the last known contact, because nodes do not report changes to them."""
     report = winners.get(ACTUAL_STATE)
     if report is None:
         return
@@ -265,9 +286,9 @@ def _fill_last_contact(
         set_duration(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
 
 
-def any_unconfirmed(facts: Facts, domain: str, winners: Winners) -> bool:
-    """Tells whether a declared value of the node waits for the master-of-record's confirmation."""
-    # A loop, because this runs for every node of a list.
+def has_unconfirmed_writes(facts: Facts, domain: str, winners: Winners) -> bool:
+    """Returns whether any of a node's declared values awaits confirmation by the master-of-record."""
+    # An explicit loop is faster than any(), and this runs for every node in a list.
     for aspect in DECLARED_ASPECTS:
         write = winners.get(aspect)
         if write is not None and write.unconfirmed and is_unconfirmed(facts, domain, write):
@@ -276,17 +297,17 @@ def any_unconfirmed(facts: Facts, domain: str, winners: Winners) -> bool:
 
 
 def _fill_declared(node: node_pb2.Node, winners: Winners) -> None:
-    spec, declared = winners.get(NODE_SPEC), winners.get(DESIRED_STATE)
+    spec, desired_write = winners.get(NODE_SPEC), winners.get(DESIRED_STATE)
     if spec is not None:
         node.spec.CopyFrom(spec.body())
-    if declared is not None:
-        desired = declared.body()
-        # An empty desired state declares nothing, so it is left out. An empty spec still describes the node.
+    if desired_write is not None:
+        desired = desired_write.body()
+        # Omit an empty desired state, which declares nothing. An empty spec is still meaningful.
         if desired.ByteSize():
             node.desired_state.CopyFrom(desired)
-    waived = winners.get(DRIFT_WAIVER)
-    if waived is not None:
-        node.drift_waivers.extend(waived.body().waivers)
+    waiver_write = winners.get(DRIFT_WAIVER)
+    if waiver_write is not None:
+        node.drift_waivers.extend(waiver_write.body().waivers)
 
 
 def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
@@ -323,16 +344,16 @@ def _fill_times(node: node_pb2.Node, facts: Facts, node_at: NodeAt, winners: Win
 
 
 def observation_id(write: Write) -> str:
-    """Returns the id of the observation that a write holds. It is the same at every controller."""
+    """Returns the ID of the observation in a write. The ID is the same on every controller."""
     return f"{write.origin.controller}.{write.origin.incarnation}.{write.aspect}.{write.sequence}"
 
 
-#: Nodes in the cache: the most recently used ones. This is forty pages, at about 5 KB a node including its events.
+#: Size of the LRU node cache: about 40 list pages. An entry takes about 5 KB, including its events.
 NODE_CACHE_SIZE = 4_096
 
 
 class _CachedNode(NamedTuple):
-    """A composed node, and the input from which it was composed: the node's domain and the values of its aspects."""
+    """A partially built twin, with the home domain and aspect values that it was built from."""
 
     at: NodeAt
     aspects: Aspects
@@ -341,7 +362,7 @@ class _CachedNode(NamedTuple):
 
 
 class NodeCache:
-    """The cached nodes of one state."""
+    """An LRU cache of node twins for one `State`."""
 
     def __init__(self) -> None:
         self._nodes: OrderedDict[str, _CachedNode] = OrderedDict()
@@ -349,7 +370,9 @@ class NodeCache:
     def fill(
         self, node: node_pb2.Node, state: FederationState, node_at: NodeAt, freshness: Freshness
     ) -> None:
-        """Does the same as `controller.fleet.twin.node.fill_node`, for committed facts."""
+        """Populates `node` like `fill_node`, reusing the cached fields if the node is unchanged in the committed
+        `state`.
+        """
         aspects = state.table.hot(node_at.home.domain, node_at.subject)
         cached = self._nodes.get(node_at.subject)
         if cached is None or cached.at != node_at or cached.aspects != aspects:
@@ -358,18 +381,19 @@ class NodeCache:
                 or node_at.home.disputed
                 or any(len(s) > 1 for s in aspects.values())
             ):
-                # Which concurrent value wins depends on the present authority records, so the result is not cached.
+                # The winner among concurrent values depends on the current authority records, so do not cache the
+                # result.
                 fill_node(node, state, node_at, freshness)
                 return
             cached = self._compose(state, node_at, aspects)
         self._nodes.move_to_end(node_at.subject)
         node.MergeFrom(cached.written)
-        fill_present(node, state, cached.winners, freshness)
+        fill_dynamic_fields(node, state, cached.winners, freshness)
 
     def _compose(self, state: FederationState, node_at: NodeAt, aspects: Aspects) -> _CachedNode:
         values = siblings_by_key(state, node_at.home.domain, node_at.subject, NODE_ASPECTS)
         winners, written = select_winners(state, values), node_pb2.Node()
-        fill_written(written, state, node_at, values, winners)
+        fill_stored_fields(written, state, node_at, values, winners)
         cached = self._nodes[node_at.subject] = _CachedNode(
             node_at, dict(aspects), written, winners
         )

@@ -1,4 +1,4 @@
-"""Compares the version and the content that a component has with the release that it should have."""
+"""Compares a component's installed version and content with its desired release."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ from controller.fleet.supply.installed import (
 from souverix.v1 import drift_pb2
 from souverix.versions import version_difference
 
-#: The field that is unknown if the version is the desired one, and nothing shows whether the content is.
+#: The field reported as unknown when the version matches but the content cannot be checked.
 DIGEST_FIELD: Final = "digest"
 
 
 class SoftwareDifference(NamedTuple):
-    """How a component differs from its desired release. Without a severity it does not, as far as is known."""
+    """How a component differs from its desired release. An unspecified severity means that there is no known
+    difference.
+    """
 
     severity: drift_pb2.DriftSeverity = drift_pb2.DRIFT_SEVERITY_UNSPECIFIED
-    #: A short, stable word (docs/concepts/twins.md).
+    #: A stable keyword for the kind of difference (docs/concepts/twins.md).
     impact: str = ""
-    #: What a waiver accepts: the version, or with the desired version the digest.
+    #: The value that a waiver must accept: the installed version, or the digest if only the content differs.
     actual: str = ""
     is_content_unknown: bool = False
 
@@ -32,7 +34,7 @@ class SoftwareDifference(NamedTuple):
 def software_difference(
     supply_policy: AdmissionPolicy, domain: str, desired: str, installed: InstalledComponent
 ) -> SoftwareDifference:
-    """Compares a component of a node in a domain with the version `desired`."""
+    """Compares an installed component with the release that version `desired` resolves to in `domain`."""
     if (difference := version_difference(desired, installed.version)) is not None:
         return SoftwareDifference(*difference, installed.version)
     match = compare_content(supply_policy, domain, installed._replace(version=desired)).match

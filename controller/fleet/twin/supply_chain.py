@@ -1,4 +1,4 @@
-"""Fills the part of a twin that says where the node's software and firmware come from."""
+"""Populates the part of a twin that describes the provenance of the node's software and firmware."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from controller.fleet.twin.component_views import (
 )
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 
-#: Digits of a signature that are shown: enough to distinguish it, but too few to copy it.
+#: Number of hex digits shown from a signature: enough to identify it, but not to reuse it.
 SIGNATURE_DIGITS: Final = 32
 
 
 def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
-    """Fills the data of the artifacts that match the software and the firmware that the node reports."""
+    """Populates `supply_chain` from the artifacts that match the node's reported software and firmware."""
     _fill_firmware(node, supply_policy)
     for installed in list_installed_components(node.actual_state):
         _fill_component(node, supply_policy, installed)
@@ -46,10 +46,12 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     if artifact is None:
         return
     firmware.artifact, spec, verdict = artifact
-    if any(each.valid and each.evidence == "payload_signature" for each in verdict.findings):
+    if any(
+        finding.valid and finding.evidence == "payload_signature" for finding in verdict.findings
+    ):
         firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
         firmware.signature_chain.extend(describe_chain(spec.payload_signature.certificates))
-    if provenance := _provenance_in(verdict):
+    if provenance := _describe_provenance(verdict):
         firmware.provenance, firmware.provenance_ref = provenance, firmware.artifact
 
 
@@ -60,8 +62,8 @@ def _fill_component(
     component = node.supply_chain.components.add(name=name, version=version)
     component.verdict, component.reason = verify_component(supply_policy, node.domain, installed)
     if digest == CORRUPT_DIGEST:
-        damage = (each.damage for each in node.actual_state.components if each.name == name)
-        component.reason = f"its files are damaged: {next(damage)}"
+        damage = (state.damage for state in node.actual_state.components if state.name == name)
+        component.reason = f"the installed files are corrupt: {next(damage)}"
     else:
         component.digest = digest
     artifact = supply_policy.artifact(node.domain, version, name, digest)
@@ -70,13 +72,13 @@ def _fill_component(
     coverage, spec, verdict = artifact
     component.artifact, component.kind = coverage.artifact, spec.kind
     content = compare_content(supply_policy, node.domain, installed).content
-    if content is None:  # What the artifact says need not be true of this node.
+    if content is None:  # Without a digest match, the artifact's metadata may not apply.
         return
     sbom = select_sbom(spec, content)
     component.sbom_hash = sbom.digest
     if coverage.is_verified:
         component.signer = next((f.signer for f in verdict.findings if f.valid and f.signer), "")
-        component.provenance = _provenance_in(verdict)
+        component.provenance = _describe_provenance(verdict)
         if artifact_pb2.REQUIREMENT_VERSION not in verdict.fulfilled:
             component.caveat = VERSION_NOT_PROVED
     for entry in node.trust.sbom_lineage:
@@ -91,7 +93,7 @@ def _fill_software(
     spec: artifact_pb2.ArtifactSpec,
     sbom_format: str,
 ) -> None:
-    """Enters a measured component as the node's viewed software, its first container, or its operating system."""
+    """Adds a component to `supply_chain.software` if it is the node's main component, first container or OS image."""
     software = node.supply_chain.software
     kind = "payload" if spec.HasField("payload_signature") else "dsse"
     signature = component.signer and f"{kind}:{component.signer}"
@@ -111,8 +113,10 @@ def _fill_software(
         software.os_image.sbom_ref = component.sbom_hash and f"{sbom_format}:{component.sbom_hash}"
 
 
-def _provenance_in(verdict: artifact_pb2.ArtifactVerdict) -> str:
-    """Returns who has signed an artifact's provenance; empty if it has none. A signature alone is none."""
+def _describe_provenance(verdict: artifact_pb2.ArtifactVerdict) -> str:
+    """Returns "signed-by-SIGNER" for a valid provenance attestation, or an empty string. A plain signature does not
+    qualify.
+    """
     signers = (
         finding.signer
         for finding in verdict.findings

@@ -1,4 +1,4 @@
-"""The history of a node's updates: the firmware at delivery, the reported updates, and the last good state."""
+"""Builds a node's update history, starting from its factory firmware, and its last known good state."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from souverix.known_good import good_state_of
 from souverix.v1 import drift_pb2, node_pb2, observation_pb2
 from souverix.v1.supply_chain_pb2 import COMPONENT_VERDICT_VERIFIED
 
-#: The program of the agent's own events.
+#: The `program` value in events that the agent itself emits.
 AGENT = "souverix-node"
 
 
 def is_installation(event: observation_pb2.LocalEvent) -> bool:
-    """Tells whether an event says that another version was installed, and stays."""
+    """Returns whether an event reports the successful installation of a different version."""
     if event.program != AGENT or event.type not in ("component_updated", "firmware_updated"):
         return False
     values = event.values
@@ -37,8 +37,8 @@ def fill_update_history(
             previous_version=event.values.get("previous_version", ""),
             time=event.event_time,
         )
-    # The firmware may have changed between the delivery and the first report.
-    last_version = next((each.version for each in reversed(history) if not each.component), "")
+    # The firmware may have changed between delivery and the node's first report.
+    last_version = next((entry.version for entry in reversed(history) if not entry.component), "")
     current_version = node.inventory.firmware_version
     if current_version not in ("", last_version):
         history.add(version=current_version, previous_version=last_version)
@@ -47,26 +47,31 @@ def fill_update_history(
 def fill_last_known_good(
     node: node_pb2.Node, report: node_pb2.ActualState | None, supply_policy: AdmissionPolicy
 ) -> None:
-    """Fills `last_known_good` from a node's last report, unless its trust score is 0. Trust and drift come first."""
+    """Populates `last_known_good` from a node's last report, unless its trust score is 0.
+
+    `node.trust` and `node.drift` must already be populated.
+    """
     if report is None or not node.trust.trust_score:
         return
-    good = good_state_of(report)
-    if good is not None or report.HasField("last_known_good"):
-        node.last_known_good.CopyFrom(good or report.last_known_good)
-        node.last_known_good.is_last_report = good is not None
+    good_state = good_state_of(report)
+    if good_state is not None or report.HasField("last_known_good"):
+        node.last_known_good.CopyFrom(good_state or report.last_known_good)
+        node.last_known_good.is_last_report = good_state is not None
         node.last_known_good.caveat = "; ".join(_caveats(node, supply_policy))
 
 
 def _caveats(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> Iterable[str]:
-    """Yields what the node could not know when it called a state good."""
-    good = node.last_known_good
+    """Yields problems with the last known good state that only the controller can detect."""
+    good_state = node.last_known_good
     state = node_pb2.ActualState()
-    for each in good.components:
-        state.components.add(name=each.name, version=each.version, digest=each.digest)
+    for component in good_state.components:
+        state.components.add(
+            name=component.name, version=component.version, digest=component.digest
+        )
     if any(
         verify_component(supply_policy, node.domain, installed)[0] != COMPONENT_VERDICT_VERIFIED
         for installed in list_installed_components(state)
     ):
-        yield "not all of its software is verified"
-    if good.is_last_report and node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING:
-        yield "it differs from the desired state"
+        yield "some of the software is not verified"
+    if good_state.is_last_report and node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING:
+        yield "differs from the desired state"

@@ -1,8 +1,7 @@
-"""Limits that policies set for measured values: those that the components of a node report
-(docs/how-to/manage-components.md).
+"""Policy limits on the values that a node's components measure and report (docs/how-to/manage-components.md).
 
-This module checks new limits, and decides which limit applies to a value and for how long the value is within it. Drift
-itself is computed in `drift.py`.
+This module validates limits, selects the limit for each value, and computes how long a value stays within its limit.
+Drift is computed in `drift.py`.
 """
 
 from __future__ import annotations
@@ -18,39 +17,40 @@ from federation.errors import InvalidWrite
 from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, policy_pb2
 
-#: The limits that apply to a node: by value, the policy that sets it, and the limit.
-Limits = dict[str, tuple[PolicyAtRevision, policy_pb2.ValueLimit]]
+#: A node's effective limits. Maps each value name to the policy that sets its limit, and the limit itself.
+ValueLimits = dict[str, tuple[PolicyAtRevision, policy_pb2.ValueLimit]]
 
-#: Most limits of one policy: as many as a component can report values.
+#: Maximum number of limits per policy. Matches the number of values that a component can report.
 MAX_VALUE_LIMITS = 64
 
-#: Instead of a time: the value is outside of its limit at any time.
+#: Sentinel time for a value that is never within its limit.
 NEVER_MS = 0
 
-#: Instead of a time: the passing of time does not change the result.
+#: Sentinel time for a value that stays within its limit indefinitely.
 FOREVER_MS = sys.maxsize
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*(\.[A-Za-z0-9_-]+)+")
 
-#: The fields of a limit for each kind of value.
+#: The limit fields for numbers, strings and dates, respectively.
 _KINDS = (("min", "max"), ("allowed",), ("min_time_left", "max_age"))
 
 
-def limits_for(policies: Iterable[PolicyAtRevision]) -> Limits:
-    """Returns the limits that the policies of a node set. `policies` goes from the root down. For each value, the
-    nearer policy wins, unless one above it is enforced.
+def merge_value_limits(policies: Iterable[PolicyAtRevision]) -> ValueLimits:
+    """Merges the value limits of a node's policies, which must be ordered from the root down.
+
+    For each value, the most specific policy wins unless an earlier policy that limits the value is enforced.
     """
-    limits: Limits = {}
+    limits: ValueLimits = {}
     for policy in policies:
         for limit in policy.spec.value_limits:
-            earlier = limits.get(limit.value)
-            if earlier is None or not earlier[0].spec.enforced:
+            existing = limits.get(limit.value)
+            if existing is None or not existing[0].spec.enforced:
                 limits[limit.value] = policy, limit
     return limits
 
 
-def values_in(actual: node_pb2.ActualState) -> dict[str, str]:
-    """Returns the measured values of all components, with names as in limits."""
+def collect_measured_values(actual: node_pb2.ActualState) -> dict[str, str]:
+    """Returns the measured values of all components, keyed by "COMPONENT.VALUE"."""
     return {
         f"{component.name}.{name}": value
         for component in actual.components
@@ -58,35 +58,36 @@ def values_in(actual: node_pb2.ActualState) -> dict[str, str]:
     }
 
 
-def within_until_ms(limit: policy_pb2.ValueLimit, value: str | None) -> int:
-    """Returns the time until which a value is within its limit, in milliseconds since the epoch, or `NEVER_MS` or
-    `FOREVER_MS`. `value` is None if the node did not report it.
+def limit_deadline_ms(limit: policy_pb2.ValueLimit, value: str | None) -> int:
+    """Returns when a value will stop satisfying its limit, as milliseconds since the epoch, `NEVER_MS` or `FOREVER_MS`.
+
+    `value` is None if the node did not report it.
     """
     if value is None:
         return NEVER_MS
     if limit.allowed:
         return FOREVER_MS if value in limit.allowed else NEVER_MS
     if limit.HasField("min_time_left") or limit.HasField("max_age"):
-        date_ms = _date_ms(value)
+        date_ms = _parse_date_ms(value)
         if date_ms is None:
             return NEVER_MS
-        ends_ms = []
+        deadlines_ms = []
         if limit.HasField("min_time_left"):
-            ends_ms.append(date_ms - limit.min_time_left.seconds * 1000)
+            deadlines_ms.append(date_ms - limit.min_time_left.seconds * 1000)
         if limit.HasField("max_age"):
-            ends_ms.append(date_ms + limit.max_age.seconds * 1000)
-        return max(NEVER_MS, min(ends_ms))
+            deadlines_ms.append(date_ms + limit.max_age.seconds * 1000)
+        return max(NEVER_MS, min(deadlines_ms))
     try:
         number = float(value)
     except ValueError:
         return NEVER_MS
-    smallest = limit.min if limit.HasField("min") else -math.inf
-    largest = limit.max if limit.HasField("max") else math.inf
-    return FOREVER_MS if smallest <= number <= largest else NEVER_MS
+    minimum = limit.min if limit.HasField("min") else -math.inf
+    maximum = limit.max if limit.HasField("max") else math.inf
+    return FOREVER_MS if minimum <= number <= maximum else NEVER_MS
 
 
 def format_limit(limit: policy_pb2.ValueLimit) -> str:
-    """Describes a limit for people, such as "at least 1 and at most 5"."""
+    """Formats a limit for display, for example "at least 1 and at most 5"."""
     parts = []
     if limit.HasField("min"):
         parts.append(f"at least {limit.min:g}")
@@ -95,38 +96,43 @@ def format_limit(limit: policy_pb2.ValueLimit) -> str:
     if limit.allowed:
         parts.append(" or ".join(limit.allowed))
     if limit.HasField("min_time_left"):
-        parts.append(f"at least {format_exact_duration(limit.min_time_left.seconds)} ahead")
+        parts.append(f"at least {format_exact_duration(limit.min_time_left.seconds)} in the future")
     if limit.HasField("max_age"):
         parts.append(f"at most {format_exact_duration(limit.max_age.seconds)} old")
     return " and ".join(parts)
 
 
 def check_value_limits(limits: Sequence[policy_pb2.ValueLimit]) -> None:
-    """Checks the limits of a policy. Raises `InvalidWrite`, which names the field."""
+    """Validates a policy's value limits. Raises `InvalidWrite` for the first invalid limit."""
     if len(limits) > MAX_VALUE_LIMITS:
         raise InvalidWrite(
-            f"spec.value_limits holds more than {MAX_VALUE_LIMITS} limits",
+            f"spec.value_limits has more than {MAX_VALUE_LIMITS} limits",
             field="spec.value_limits",
         )
     seen = set()
     for number, limit in enumerate(limits):
-        problem = "is set twice" if limit.value in seen else _problem_with(limit)
+        problem = "is set twice" if limit.value in seen else _find_limit_error(limit)
         if problem:
             field = f"spec.value_limits[{number}]"
-            raise InvalidWrite(f"{field}: the limit of {limit.value[:80]!r} {problem}", field=field)
+            raise InvalidWrite(
+                f"{field}: the limit for {limit.value[:80]!r} {problem}", field=field
+            )
         seen.add(limit.value)
 
 
-def _problem_with(limit: policy_pb2.ValueLimit) -> str:
-    """Returns what is wrong with a limit, or an empty text."""
+def _find_limit_error(limit: policy_pb2.ValueLimit) -> str:
+    """Returns why a limit is invalid, or an empty string if it is valid."""
     if not _NAME.fullmatch(limit.value):
-        return "names no value; write COMPONENT.VALUE, such as interconnect.certificate_end"
+        return "has an invalid value name; expected COMPONENT.VALUE, such as interconnect.certificate_end"
     set_fields = {field.name for field, _ in limit.ListFields()}
     kinds = [fields for fields in _KINDS if set_fields & set(fields)]
     if len(kinds) != 1:
-        return "must be for a number (min, max), for words (allowed) or for a date (min_time_left, max_age)"
+        return (
+            "must be exactly one of these kinds: number (min, max), string (allowed) or date "
+            "(min_time_left, max_age)"
+        )
     if set_fields >= {"min", "max"} and limit.min > limit.max:
-        return "allows nothing, since min is larger than max"
+        return "has min greater than max"
     if math.isnan(limit.min) or math.isnan(limit.max):
         return "is not a number"
     if limit.min_time_left.seconds < 0 or limit.max_age.seconds < 0:
@@ -134,8 +140,8 @@ def _problem_with(limit: policy_pb2.ValueLimit) -> str:
     return ""
 
 
-def _date_ms(text: str) -> int | None:
-    """Reads a date or time of ISO 8601, which is UTC if it names no zone. Returns None if it is invalid."""
+def _parse_date_ms(text: str) -> int | None:
+    """Parses an ISO 8601 date or time, assuming UTC if it has no time zone. Returns None if it is invalid."""
     try:
         moment = datetime.fromisoformat(text.strip())
         return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)

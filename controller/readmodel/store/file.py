@@ -20,7 +20,7 @@ import zstandard
 
 from controller.eventlog.disk import is_unwritable_error
 from controller.fleet.node_flags import compute_flags
-from controller.fleet.twin.history import Transitions, newest
+from controller.fleet.twin.history import Transitions, trim_transitions
 from controller.readmodel.store.connections import StoreConnections
 from federation.events.aspects import LINK_STATE
 from federation.events.codec import EventDecoder, Write
@@ -416,7 +416,10 @@ class StoreFile:
         writes: list[Write] = []
         if row is not None and row[0] is not None:
             writes = unpack_history(self._writing.unpack(row[0]), self._decoder)
-        return (*history_key, self._writing.pack(pack_history(newest([*writes, *new_writes]))))
+        return (
+            *history_key,
+            self._writing.pack(pack_history(trim_transitions([*writes, *new_writes]))),
+        )
 
     def _train_dictionary(self, samples: Sequence[bytes]) -> None:
         """Trains the compression dictionary, once. From then on, both connections use it."""

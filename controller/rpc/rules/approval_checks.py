@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from controller.auth.roles import Role
 from controller.fleet.desired.software import added_releases, declared_releases
 from controller.fleet.domain_rules import domains_requiring_approval, find_approval_domain, path_to
-from controller.fleet.facts import Facts, exists, resource_name, state_of
+from controller.fleet.facts import Facts, committed_state, exists, resource_name
 from controller.fleet.revisions.history import histories_along
 from controller.fleet.rollouts.jobs import Job, job_of
 from controller.fleet.supply.admitted_content import specifies_software
@@ -138,7 +138,7 @@ def _check_same_software(change: RecordChange, target: str, approval_domain: str
 def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
     """Yields the approved jobs that can still change the software of a domain's nodes."""
     for owner in path_to(facts, domain):
-        for subject in state_of(facts).subjects_of(owner, "jobs"):
+        for subject in committed_state(facts).subjects_of(owner, "jobs"):
             job = job_of(facts, resource_name(owner, subject))
             if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
                 continue

@@ -10,7 +10,7 @@ from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.facts import Facts, home_of, state_of
+from controller.fleet.facts import Facts, committed_state, home_of
 from controller.fleet.lifecycle.stages import (
     TRANSITIONS,
     LifecycleStage,
@@ -18,7 +18,7 @@ from controller.fleet.lifecycle.stages import (
     get_lifecycle_stage,
 )
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
-from controller.fleet.vertices import DOMAINS, NODES, ends_of
+from controller.fleet.vertices import DOMAINS, NODES, edge_endpoints
 from controller.replica.node_rules import require_node
 from controller.rpc.rules.change import RecordChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
@@ -156,7 +156,7 @@ def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
 
 
 def _check_empty(facts: Facts, domain: str) -> None:
-    all_children = state_of(facts).authority.children_of(domain)
+    all_children = committed_state(facts).authority.children_of(domain)
     children = [child for child in all_children if is_known_domain(facts, child)]
     if children:
         raise WrongState(
@@ -175,9 +175,9 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
     facts, new, old = change.after, change.new, change.old
     if new is None:
         return
-    if old is not None and ends_of(new) != ends_of(old):
+    if old is not None and edge_endpoints(new) != edge_endpoints(old):
         if all(
-            ends_of(sibling.body()) != ends_of(new)
+            edge_endpoints(sibling.body()) != edge_endpoints(new)
             for sibling in change.before.siblings(change.key)
         ):
             raise InvalidWrite(
@@ -206,7 +206,7 @@ def endpoint_domains(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[st
 def _check_endpoints(
     facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, can_read: DomainVisibility
 ) -> None:
-    for endpoint in ends_of(spec):
+    for endpoint in edge_endpoints(spec):
         node_home = home_of(facts, endpoint) if endpoint.startswith(f"{NODES}/") else None
         if not can_read(
             node_home.domain if node_home is not None else endpoint.removeprefix(f"{DOMAINS}/")
@@ -215,7 +215,7 @@ def _check_endpoints(
                 f"{endpoint} not found in domain {domain} or its descendants", subject=endpoint
             )
     for home in endpoint_domains(facts, spec):
-        if not state_of(facts).authority.is_within(home, domain):
+        if not committed_state(facts).authority.is_within(home, domain):
             raise InvalidField(
                 "domain",
                 f"{domain} does not contain both endpoints (one is in {home}); omit the domain to use "

@@ -8,7 +8,7 @@ from controller.features.rollouts.status import rollout_message
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.facts import exists
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.drift_delays import delays_of
+from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.node import find_node
 from souverix.v1 import domain_pb2, drift_pb2, rollout_pb2
 from tests.simulation.rollouts.checks import require
@@ -112,7 +112,7 @@ class AtRest:
         rollouts, component, delays = (
             self._rollouts,
             twin.node.components[name],
-            delays_of(twin.drift),
+            explain_delays(twin.drift),
         )
         described = f"{twin.node.name} runs {name} {component.values} instead of {wanted}"
         for delay in delays:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.twin.drift import NodeDrift
 from federation.state.applied import AppliedCommit
 from souverix.v1 import policy_pb2
@@ -73,7 +73,7 @@ class Rollouts:
     def declaration(self, facts: Facts, domain: str, node: Node) -> Declaration:
         """Returns a node's path, tags and override."""
         return Declaration.read(
-            facts, authority_in(facts).path_of(domain) or (domain,), node.subject
+            facts, get_authority_table(facts).path_of(domain) or (domain,), node.subject
         )
 
     def pins(self, node: AssignedNode) -> dict[Policy, str]:

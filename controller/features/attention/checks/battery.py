@@ -11,7 +11,7 @@ from controller.features.attention.node_check import (
     Members,
     node_check,
 )
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from souverix.v1 import attention_pb2
 
 #: Agents report in steps of 5 points, so the item appears while at least 10 % are left.
@@ -31,7 +31,7 @@ NODE_BATTERY_LOW = AttentionKind(
     stages=IN_SERVICE,
     candidates=lambda fleet: fleet.column("battery_pct") < LOW_PCT,
     members=lambda fleet: [Members(NODE_BATTERY_LOW, True, fleet.now_ms)],
-    ignores=Change.POLICIES,
+    ignores=NodeChange.POLICIES,
 )
 def check_battery(node: CheckedNode) -> Iterator[Condition]:
     """Finds a low charge in the last report."""

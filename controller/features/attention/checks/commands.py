@@ -12,7 +12,13 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.commands.messages import delivery_record
-from controller.fleet.facts import Facts, authority_in, optional_ms, some_of, state_of
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    get_authority_table,
+    optional_ms,
+    summarize_names,
+)
 from federation.events.aspects import DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
@@ -75,8 +81,8 @@ class CommandFailures(Tracker):
 
     def everything(self) -> Iterator[str]:
         """See `Tracker.everything`."""
-        for domain in list(authority_in(self.facts).records):
-            for subject in state_of(self.facts).subjects_of(domain, "commands"):
+        for domain in list(get_authority_table(self.facts).records):
+            for subject in committed_state(self.facts).subjects_of(domain, "commands"):
                 if subject.count("/") == 2:
                     yield f"{domain}/{subject}"
 
@@ -108,7 +114,7 @@ class CommandFailures(Tracker):
             f"commands/{command_id}",
             max(SEVERITIES[state] for state in counts),
             failures.first_ms,
-            f"{states} of its nodes: {some_of(failures.sorted_nodes, NAMED_NODES)}",
+            f"{states} of its nodes: {summarize_names(failures.sorted_nodes, NAMED_NODES)}",
             f"souverixctl describe command {command_id}",
             nodes=len(failures.nodes),
         )

@@ -10,11 +10,11 @@ from controller.features.attention.fact_check import CheckContext, Tracker, doma
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import (
     Facts,
-    authority_in,
-    conflicts_in,
+    committed_state,
     effective_ms,
     exists,
-    state_of,
+    get_authority_table,
+    get_conflict_ledger,
 )
 from controller.fleet.pending_audit import SUPERSEDED_WRITE
 from federation.events.aspects import (
@@ -60,7 +60,7 @@ CONFLICT_SEVERITIES: Final = {
 
 def check_conflict(facts: Facts, key: Key) -> CheckResult:
     """Finds the conflict of a key. Only recorded conflicts count: others have no id to refer to yet."""
-    conflicts = conflicts_in(facts)
+    conflicts = get_conflict_ledger(facts)
     conflict_id = conflicts.open_keys.get(key)
     recorded = conflicts.recorded.get(conflict_id) if conflict_id is not None else None
     if conflict_id is None or recorded is None:
@@ -107,7 +107,7 @@ class OpenConflicts(Tracker):
 
     def touched(self, applied: Applied) -> Iterator[str]:
         """See `Tracker.touched`."""
-        conflicts = conflicts_in(self.facts)
+        conflicts = get_conflict_ledger(self.facts)
         for key in applied.of(CONFLICT):
             recorded = conflicts.recorded.get(key.subject.partition("/")[2])
             if recorded is not None:
@@ -119,13 +119,13 @@ class OpenConflicts(Tracker):
 
     def everything(self) -> Iterable[str]:
         """See `Tracker.everything`."""
-        return map("\0".join, list(conflicts_in(self.facts).open_keys))
+        return map("\0".join, list(get_conflict_ledger(self.facts).open_keys))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
         domain, subject, aspect = source.split("\0")
         key = Key(domain, subject, aspect_by_name(aspect))
-        if key in conflicts_in(self.facts).open_keys:
+        if key in get_conflict_ledger(self.facts).open_keys:
             self._open_keys.add(key)
         else:
             self._open_keys.discard(key)
@@ -175,7 +175,7 @@ class LateWrites(Tracker):
 
     def everything(self) -> Iterable[str]:
         """See `Tracker.everything`."""
-        return self._note(list(state_of(self.facts).audits))
+        return self._note(list(committed_state(self.facts).audits))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
@@ -209,7 +209,7 @@ AUTHORITY_TRANSFER_PENDING = AttentionKind(
 @domain_check()
 def check_transfer(context: CheckContext, domain: str) -> CheckResult:
     """Finds a planned transfer of a domain's authority that is stuck."""
-    record = authority_in(context.facts).records.get(domain)
+    record = get_authority_table(context.facts).records.get(domain)
     key = Key(domain, f"domains/{domain}", AUTHORITY)
     write = context.facts.winner(key)
     if record is None or write is None or not record.next_master:

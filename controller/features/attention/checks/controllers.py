@@ -10,7 +10,7 @@ from controller.fleet import recovery
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, OVERDUE_INTERVALS
-from controller.fleet.facts import authority_in, state_of
+from controller.fleet.facts import committed_state, get_authority_table
 from controller.fleet.set_back import (
     MAX_REPEATS_PER_RESTORE,
     format_dropped_count,
@@ -44,7 +44,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     """Finds that the link between a domain's controller and its parent is down. Uses the record of the end that is
     nearer to this controller. The item belongs to the domain of that end.
     """
-    facts, authority = context.facts, authority_in(context.facts)
+    facts, authority = context.facts, get_authority_table(context.facts)
     chain = controller_chain(authority, domain)
     record = authority.records.get(domain)
     if len(chain) < 2 or chain[-1][0] != domain or record is None:
@@ -63,7 +63,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     evidence = f" ({link.evidence} at detection)" if link.evidence else ""
     nodes = 0
     if not upwards:
-        subjects = state_of(facts).table.subjects
+        subjects = committed_state(facts).table.subjects
         nodes = sum(
             len(subjects.get((below, "nodes"), ())) for below in authority.subtree_of(domain)
         )
@@ -111,7 +111,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
 
     One restore is a notice that pages nobody: lost events and conflicts have items of their own.
     """
-    record = authority_in(context.facts).records.get(domain)
+    record = get_authority_table(context.facts).records.get(domain)
     controller = record.controller if record is not None else ""
     write = context.facts.winner(rollback_record_key(domain, controller))
     if write is None:
@@ -150,7 +150,7 @@ RECOVERY_MODE = AttentionKind(
 @domain_check(aspects.LOG_ROLLED_BACK)
 def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
     """Finds that this controller, or one below it, is in recovery mode."""
-    tree = authority_in(context.facts)
+    tree = get_authority_table(context.facts)
     since_ms = recovery.recovering_since_ms(context.facts, domain)
     if since_ms is None or not tree.is_within(domain, context.own_domain):
         return CheckResult()

@@ -19,11 +19,11 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.drift_onset import find_drift_onset, limit_violations, step_times_ms
-from controller.fleet.facts import optional_ms, some_of
+from controller.fleet.facts import optional_ms, summarize_names
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import WEIGHTS
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DESIRED_STATE
 from souverix.formatting import format_exact_duration
@@ -64,7 +64,7 @@ def check_drift(node: CheckedNode) -> Iterator[Condition]:
     if not drift.assigned_objects:
         return
     worst_first = sorted(drift.assigned_objects, key=lambda each: (-each.severity, each.field))
-    fields = some_of([_format_field(each) for each in worst_first], NAMED_FIELDS)
+    fields = summarize_names([_format_field(each) for each in worst_first], NAMED_FIELDS)
     worst_weight = WEIGHTS.get(worst_first[0].severity, 0.0)
     yield node.condition(
         NODE_DRIFT,
@@ -116,7 +116,7 @@ COMPONENT_GUARDED = AttentionKind(
     stages=IN_SERVICE,
     candidates=lambda fleet: fleet.column("is_guarded"),
     members=lambda fleet: [Members(COMPONENT_GUARDED, True, fleet.now_ms)],
-    ignores=Change.MEASUREMENTS,
+    ignores=NodeChange.MEASUREMENTS,
 )
 def check_guarded(node: CheckedNode) -> Iterator[Condition]:
     """Finds components that the guard leaves out of the node's spec."""

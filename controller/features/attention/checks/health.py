@@ -19,8 +19,8 @@ from controller.features.attention.node_check import (
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import optional_ms
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.twin.measurements import Change
-from controller.fleet.twin.node import DROPS_MATTER_S
+from controller.fleet.twin.measurements import NodeChange
+from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DROPPED_REPORTS
 from souverix.v1 import attention_pb2, node_pb2
@@ -108,7 +108,7 @@ def _members_by_clock(fleet: Fleet) -> Iterator[Members]:
         | (fleet.column("clock_ahead_s") < -fleet.limits.node_clock_behind_s)
     ),
     members=_members_by_clock,
-    ignores=Change.POLICIES,
+    ignores=NodeChange.POLICIES,
 )
 def check_clock(node: CheckedNode) -> Iterator[Condition]:
     """Compares when the last report was made, by the node's clock, with when it took effect."""
@@ -134,7 +134,9 @@ NODE_REPORTS_DROPPED = AttentionKind(
 def check_dropped_reports(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node whose reports were recently dropped or repaired."""
     dropped = node.value(DROPPED_REPORTS)
-    if dropped is None or node.has_lasted(dropped.last_time.ToMilliseconds(), DROPS_MATTER_S):
+    if dropped is None or node.has_lasted(
+        dropped.last_time.ToMilliseconds(), DROPPED_REPORTS_WINDOW_S
+    ):
         return
     counts = {
         "dropped over its budget": dropped.over_budget,

@@ -7,7 +7,14 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import Facts, authority_in, exists, home_of, is_retired, state_of
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    exists,
+    get_authority_table,
+    home_of,
+    is_retired,
+)
 from federation.events import aspects
 from federation.state.names import COLLECTION, collision_key, domains_with_collision, is_declined
 from federation.state.state import Applied
@@ -30,13 +37,13 @@ class NameCollisions(Tracker):
         """See `Tracker.touched`."""
         for key in applied.of(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
-            for domain in domains_with_collision(state_of(self.facts), subject):
+            for domain in domains_with_collision(committed_state(self.facts), subject):
                 yield f"{domain}/{subject}"
 
     def everything(self) -> Iterator[str]:
         """See `Tracker.everything`."""
-        for domain in list(authority_in(self.facts).records):
-            for subject in state_of(self.facts).subjects_of(domain, COLLECTION):
+        for domain in list(get_authority_table(self.facts).records):
+            for subject in committed_state(self.facts).subjects_of(domain, COLLECTION):
                 yield f"{domain}/{subject.partition('/')[2]}"
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
@@ -65,7 +72,7 @@ def _of_node(
     if home is None or not exists(facts, home.domain, subject):
         return None
     node = subject.partition("/")[2]
-    table = state_of(facts).authority
+    table = committed_state(facts).authority
     controller = next(iter(table.controllers_above(home.domain)), "its controller")
     return Condition(
         NAME_COLLISION,
@@ -83,7 +90,7 @@ def _of_node(
 def _of_domain(
     facts: Facts, own_domain: str, link: str, subject: str, clash: facts_pb2.NameCollision
 ) -> Condition | None:
-    state, domain = state_of(facts), subject.partition("/")[2]
+    state, domain = committed_state(facts), subject.partition("/")[2]
     table = state.authority
     if clash.declined_parent or not is_declined(state, link, domain):
         return None

@@ -17,7 +17,13 @@ from controller.fleet.desired.effective import (
     policies_at_revisions,
 )
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts, authority_in, is_retired, some_of, state_of
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    get_authority_table,
+    is_retired,
+    summarize_names,
+)
 from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
@@ -64,16 +70,16 @@ class Policies(Tracker):
         if applied.authority_changed:
             return self.everything()
         changed = {key.domain for key in applied.of(*REVISION_ASPECTS, DOMAIN_SPEC)}
-        tree = authority_in(self.facts)
+        tree = get_authority_table(self.facts)
         related = ((*path_to(self.facts, each), *tree.subtree_of(each)) for each in changed)
         return self._policies_in(set[str]().union(*related))
 
     def everything(self) -> Iterable[str]:
         """See `Tracker.everything`."""
-        return self._policies_in(authority_in(self.facts).records)
+        return self._policies_in(get_authority_table(self.facts).records)
 
     def _policies_in(self, domains: Iterable[str]) -> list[str]:
-        subjects_of = state_of(self.facts).subjects_of
+        subjects_of = committed_state(self.facts).subjects_of
         return [
             f"{d}/{each.partition('/')[2]}" for d in domains for each in subjects_of(d, "policies")
         ]
@@ -112,7 +118,7 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
     if restored := find_replaced_secrets(history, set(iter_spec_secrets(history.target.spec))):
         since_ms = max(restored.values())
         message = (
-            f"revision {history.target.id} delivers an earlier value of {some_of(sorted(restored), NAMED_SECRETS)}; "
+            f"revision {history.target.id} delivers an earlier value of {summarize_names(sorted(restored), NAMED_SECRETS)}; "
             "set a new value if the earlier one must no longer be used"
         )
         yield _condition(

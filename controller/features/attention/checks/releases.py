@@ -11,7 +11,7 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import authority_in, is_retired, optional_ms, state_of
+from controller.fleet.facts import committed_state, get_authority_table, is_retired, optional_ms
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.supply.missing_content import (
     describe_missing,
@@ -79,17 +79,17 @@ class HeldBackArtifacts(Tracker):
         changed = {
             key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
         }
-        table = authority_in(self.facts)
+        table = get_authority_table(self.facts)
         return self._with_artifacts(
             {below for each in changed for below in (each, *table.subtree_of(each))}
         )
 
     def everything(self) -> Iterable[str]:
         """See `Tracker.everything`."""
-        return self._with_artifacts(authority_in(self.facts).records)
+        return self._with_artifacts(get_authority_table(self.facts).records)
 
     def _with_artifacts(self, domains: Iterable[str]) -> list[str]:
-        state = state_of(self.facts)
+        state = committed_state(self.facts)
         return [each for each in domains if any(state.subjects_of(each, "artifacts"))]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:

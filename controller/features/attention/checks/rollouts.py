@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import exists, is_retired, state_of
+from controller.fleet.facts import committed_state, exists, is_retired
 from controller.fleet.rollouts.runs import Run, run_of, runs_in
 from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
@@ -37,7 +37,7 @@ class StalledRollouts(Tracker):
 
     def everything(self) -> list[str]:
         """See `Tracker.everything`."""
-        state = state_of(self.facts)
+        state = committed_state(self.facts)
         return [
             run.name
             for domain in state.authority.records

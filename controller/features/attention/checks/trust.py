@@ -20,13 +20,13 @@ from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.record import format_findings, integrity_at, recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.desired.effective import get_declared_versions
-from controller.fleet.facts import Facts, domains_of, effective_ms
+from controller.fleet.facts import Facts, effective_ms, subject_domains
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import list_installed_components, verify_component
 from controller.fleet.trust_score import TrustConcern
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import (
     ATTESTATION,
@@ -58,7 +58,9 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node that two domains claim. The problem began with the later claim."""
     if not node.at.home.disputed:
         return
-    keys = (Key(domain, node.subject, PLACEMENT) for domain in domains_of(node.facts, node.subject))
+    keys = (
+        Key(domain, node.subject, PLACEMENT) for domain in subject_domains(node.facts, node.subject)
+    )
     claims_ms = [
         effective_ms(node.facts, key, write)
         for key in keys
@@ -127,7 +129,7 @@ def _under_supply_policy(fleet: Fleet) -> Mask:
     return fleet.where("domain", lambda domain: mode_in(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF)
 
 
-@node_check(stages=IN_SERVICE, candidates=_under_supply_policy, ignores=Change.MEASUREMENTS)
+@node_check(stages=IN_SERVICE, candidates=_under_supply_policy, ignores=NodeChange.MEASUREMENTS)
 def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     """Finds software that is not verified. What runs is more severe than what is only declared."""
     supply_policy, domain = node.supply_policy, node.domain
@@ -220,7 +222,7 @@ def _unverified_members(fleet: Fleet) -> Iterator[Members]:
     stages=set(LifecycleStage) - {LifecycleStage.RETIRED},
     candidates=_attesting,
     members=_unverified_members,
-    ignores=Change.MEASUREMENTS,
+    ignores=NodeChange.MEASUREMENTS,
 )
 def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     """Failures count during maintenance, too, because somebody who works on a node may have changed it."""

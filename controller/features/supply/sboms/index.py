@@ -39,10 +39,10 @@ from controller.features.supply.sboms.sbom import (
     sbom_claim_in,
 )
 from controller.features.supply.sboms.store import Document, SbomStore
-from controller.fleet.facts import domains_of, home_of
+from controller.fleet.facts import home_of, subject_domains
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.fleet.supply.installed import InstalledComponent
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.ids import GROWTH_FRACTION
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import ContentClaim
@@ -214,7 +214,7 @@ class LiveSboms:
         state = self._replica.state
         if not any(
             may_have_flags(state, domain, subject, HAS_BLOBS)
-            for domain in domains_of(state, subject)
+            for domain in subject_domains(state, subject)
         ):
             return "", None
         facts = StateScan(state)
@@ -240,10 +240,10 @@ class LiveSboms:
         if applied.authority_changed:
             self._requeue_domains(self._releases.forget_all())
 
-    def _on_rows(self, rows: npt.NDArray[np.int64], change: Change) -> None:
+    def _on_rows(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
         """Requeues the nodes on which something else is installed. Most reports change nothing of that."""
         columns = self._replica.nodes.columns
-        if Change.FACTS in change:
+        if NodeChange.FACTS in change:
             changed = rows[self._checked_codes()[rows] != columns.column("installed", rows)]
             self._queue.add_all(columns.subjects(changed))
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
 from controller.readmodel.node_summary import MAX_AHEAD_S, summarize_node
 from controller.readmodel.summariser import Summarizer
@@ -56,16 +56,16 @@ OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString(
 @pytest.mark.parametrize(
     ("aspect", "body", "change", "reads"),
     [
-        (ACTUAL_STATE, report(9, "7", report_time={"seconds": 5}), Change.MEASUREMENTS, 0),
-        (ACTUAL_STATE, report(report_time={"seconds": 2**62}), Change.MEASUREMENTS, 0),
-        (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), Change.FACTS, 0),
-        (ACTUAL_STATE, report(policy="other"), Change.FACTS, 1),
-        (ACTUAL_STATE, OF_A_LATER_RELEASE, Change.FACTS, 1),
+        (ACTUAL_STATE, report(9, "7", report_time={"seconds": 5}), NodeChange.MEASUREMENTS, 0),
+        (ACTUAL_STATE, report(report_time={"seconds": 2**62}), NodeChange.MEASUREMENTS, 0),
+        (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), NodeChange.FACTS, 0),
+        (ACTUAL_STATE, report(policy="other"), NodeChange.FACTS, 1),
+        (ACTUAL_STATE, OF_A_LATER_RELEASE, NodeChange.FACTS, 1),
     ],
     ids=["measurements", "an invalid time", "link", "another field", "an unknown field"],
 )
 def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
-    aspect: Aspect, body: Any, change: Change, reads: int
+    aspect: Aspect, body: Any, change: NodeChange, reads: int
 ) -> None:
     root = tree()
     follower = Follower(root)
@@ -78,7 +78,7 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     write(EXISTENCE, facts_pb2.Existence(exists=True))
     write(PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
     write(ACTUAL_STATE, report())
-    told: list[Change] = []
+    told: list[NodeChange] = []
     with (
         patch.object(
             Summarizer, "summarise", autospec=True, side_effect=Summarizer.summarise

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.facts import timestamp
-from controller.fleet.twin.drift_delays import delays_of
+from controller.fleet.twin.drift_delays import explain_delays
 from federation.events.aspects import DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name
 from tests.components import running_app
@@ -36,7 +36,9 @@ def tree() -> MemoryController:
 
 
 def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
-    return [(enum_field_name(each, "reason"), [*each.fields]) for each in delays_of(drift(tree))]
+    return [
+        (enum_field_name(each, "reason"), [*each.fields]) for each in explain_delays(drift(tree))
+    ]
 
 
 def test_a_difference_counts_for_the_score_once_it_is_assigned(tree: MemoryController) -> None:
@@ -49,7 +51,7 @@ def test_a_difference_counts_for_the_score_once_it_is_assigned(tree: MemoryContr
     )
     assert delays(tree) == [("ROLLOUT", [VERSION])]
 
-    (delay,) = delays_of(drift(tree))
+    (delay,) = explain_delays(drift(tree))
     put(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={delay.policy: delay.revision}))
     assert (drift(tree).score, delays(tree)) == (5, [])
 
@@ -69,7 +71,7 @@ def test_each_difference_has_the_reason_of_its_own_policy(
     put_policy(tree, ZONE, "port", {"port": 2}, strategy={})
     stop(tree, abort=reason == "ABORTED", domain=domain)
     assert delays(tree) == [(reason, [VERSION]), ("ROLLOUT", [PORT])]
-    assert "n9" not in str(delays_of(drift(tree)))
+    assert "n9" not in str(explain_delays(drift(tree)))
 
 
 def test_a_withdrawn_key_waits_for_the_policy_that_withdraws_it(tree: MemoryController) -> None:
@@ -87,7 +89,7 @@ def test_a_freeze_is_the_reason_until_it_ends(tree: MemoryController) -> None:
     freeze = {"reason": "election", "end_time": timestamp(tree.now_ms + 1000)}
     put(tree, DOMAIN_SPEC, DOMAIN_SPEC.message(freezes=[freeze]), f"domains/{ZONE}")
     assert delays(tree) == [("BLOCKED", [VERSION])]
-    assert "election" in delays_of(drift(tree))[0].message
+    assert "election" in explain_delays(drift(tree))[0].message
     tree.now_ms += 1000
     assert delays(tree) == [("ROLLOUT", [VERSION])]
 

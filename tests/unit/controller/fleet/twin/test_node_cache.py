@@ -8,7 +8,13 @@ import pytest
 
 from controller.fleet.twin import node as node_module
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.node import NodeAt, NodeCache, compose_node, fill_written, find_node
+from controller.fleet.twin.node import (
+    NodeAt,
+    NodeCache,
+    compose_node,
+    fill_stored_fields,
+    find_node,
+)
 from souverix.v1 import node_pb2
 from tests.examples import seeds
 from tests.unit.controller.readmodel.fleets import RandomFleet
@@ -33,8 +39,8 @@ def test_nodes_are_those_composed_anew_after_every_write(seed: int) -> None:
 
 
 def test_no_more_nodes_are_kept_than_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    compose = Mock(side_effect=fill_written)
-    monkeypatch.setattr(node_module, "fill_written", compose)
+    compose = Mock(side_effect=fill_stored_fields)
+    monkeypatch.setattr(node_module, "fill_stored_fields", compose)
     monkeypatch.setattr(node_module, "NODE_CACHE_SIZE", 3)
     fleet, kept = RandomFleet(1, nodes=12), NodeCache()
     for _ in range(200):

@@ -13,7 +13,7 @@ from controller.fleet.twin.value_limits import (
     NEVER_MS,
     check_value_limits,
     format_limit,
-    within_until_ms,
+    limit_deadline_ms,
 )
 from federation.errors import InvalidWrite
 from souverix.v1 import policy_pb2
@@ -38,8 +38,8 @@ def test_numbers_and_words(
     fields: dict[str, Any], words: str, within: list[str], outside: list[str | None]
 ) -> None:
     assert format_limit(limit(**fields)) == words
-    assert {within_until_ms(limit(**fields), value) for value in within} == {FOREVER_MS}
-    assert {within_until_ms(limit(**fields), value) for value in outside} == {NEVER_MS}
+    assert {limit_deadline_ms(limit(**fields), value) for value in within} == {FOREVER_MS}
+    assert {limit_deadline_ms(limit(**fields), value) for value in outside} == {NEVER_MS}
 
 
 def test_dates_are_within_until_a_time() -> None:
@@ -48,11 +48,11 @@ def test_dates_are_within_until_a_time() -> None:
 
     ahead, recent = limit(min_time_left=10 * DAY), limit(max_age=DAY / 2)
     assert (format_limit(ahead), format_limit(recent)) == ("at least 10d ahead", "at most 12h old")
-    assert within_until_ms(ahead, "2027-03-11") == ms(2027, 3, 1)
-    assert within_until_ms(ahead, "2027-03-11T02:00:00+02:00") == ms(2027, 3, 1)
-    assert within_until_ms(recent, "2027-03-01 00:00:00Z") == ms(2027, 3, 1, 12)
+    assert limit_deadline_ms(ahead, "2027-03-11") == ms(2027, 3, 1)
+    assert limit_deadline_ms(ahead, "2027-03-11T02:00:00+02:00") == ms(2027, 3, 1)
+    assert limit_deadline_ms(recent, "2027-03-01 00:00:00Z") == ms(2027, 3, 1, 12)
     for value in ("tomorrow", "", "17", None):
-        assert within_until_ms(ahead, value) == NEVER_MS
+        assert limit_deadline_ms(ahead, value) == NEVER_MS
 
 
 @pytest.mark.parametrize(
