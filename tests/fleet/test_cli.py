@@ -159,7 +159,7 @@ def test_a_payload_is_uploaded_at_the_root_and_downloaded_in_a_zone(fleet: Fleet
     declared = root.ctl(f"create artifact global/declared {options} --no-upload -o json").json
     digest = declared["artifact"]["spec"]["digest"]
     assert "ABSENT" in root.ctl("get payload", digest).out
-    assert "is uploaded" in root.ctl(f"create artifact global/uploaded {options}").err
+    assert f"uploaded {file}" in root.ctl(f"create artifact global/uploaded {options}").err
     assert "PRESENT" in root.ctl("get payload", digest).out
     assert root.ctl("create payload", file).out.split()[0] == digest
 
@@ -204,7 +204,7 @@ def test_the_audit_log_records_a_rejected_forwarded_write(fleet: Fleet) -> None:
     rejected = zone.ctl("get audit --by user:alice --outcome rejected").out
     assert "ETAG_MISMATCH" in rejected
     assert "controller:global-control" in rejected
-    assert "0 faulty" in zone.ctl("audit verify --all-lanes").out
+    assert "0 corrupt" in zone.ctl("audit verify --all-lanes").out
     assert all(stream["intact"] for stream in root.ctl("audit verify -o json").json["streams"])
 
 

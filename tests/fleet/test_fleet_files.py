@@ -82,8 +82,8 @@ def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) 
         '    spec.components.app.configuration.log.level: "debug" → "warning"',
         "    plan: changes the desired state of 3 nodes at once",
     ]
-    assert "1 change made" in ctl("apply --prune -f", files).err
-    assert "made" not in ctl("apply --prune -f", files).err
+    assert "1 change applied" in ctl("apply --prune -f", files).err
+    assert "applied" not in ctl("apply --prune -f", files).err
     assert fleet.root.node("gw-1").spec.zone == "north"
 
     # Pruning deletes the resources whose files are gone, but not manually created ones.

@@ -21,7 +21,7 @@ def test_an_offline_node_follows_a_move_but_a_revoked_node_does_not(fleet: Fleet
     fleet.advance(seconds=3)
 
     ctl(*MOVE, "--dry-run")
-    assert "zone is below region-b now" in ctl(*MOVE).out
+    assert "zone moved under region-b as" in ctl(*MOVE).out
     assert "1 node to migrate: offline" in ctl("get move zone").out
 
     offline.start()

@@ -160,7 +160,7 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
     justification = ("--reason", "odd traffic", "--exit-condition", "checked")
     zone.ctl("set lifecycle edge-1 quarantine", *justification)
     root.ctl("create policy global/base --version app=3.0")
-    assert "zone-control and below: none known" in root.ctl("describe outage zone").out
+    assert "zone-control and downstream: none known" in root.ctl("describe outage zone").out
     page = "/domains/zone/outages"
     assert "Incomplete: the outage has not ended" in text_of(console_page(fleet, page))
 
@@ -176,7 +176,7 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
         downstream, _, upstream = report.partition("global-control and upstream")
         assert "incomplete" not in report
         assert "target_version: (none) -> 2.0" in downstream
-        assert "why: odd traffic" in downstream
+        assert "reason: odd traffic" in downstream
         assert "target_version: (none) -> 3.0" in upstream
         assert "Conflicts: none\n" in upstream
         assert zone.id in controller.ctl("get outages zone").out

@@ -250,7 +250,7 @@ def test_a_prune_waits_for_a_policy_that_is_dropping_the_component(
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert "1 change made" in repository.apply().err
+    assert "1 change applied" in repository.apply().err
 
 
 def test_a_prune_waits_for_a_pending_edit_that_drops_the_component(fleet: Fleet) -> None:
@@ -394,7 +394,7 @@ def test_an_unstaged_policy_is_renamed_in_one_apply_unless_the_creation_fails(
     repository.replace("global/sip", "global/taken")
     assert "waiting to prune" in repository.apply(ExitCode.FAILED).err
     repository.replace("global/taken", "global/registrar")
-    assert "2 changes made" in repository.apply().err
+    assert "2 changes applied" in repository.apply().err
     assert repository.diff(ExitCode.OK) == ""
 
 

@@ -397,7 +397,7 @@ def test_a_site_moves_below_a_restored_controller_only_after_the_confirmation(fl
     assert "is in recovery mode" in root.ctl("get move zone -o json").out
 
     root.confirm_membership()
-    assert "zone is below global now" in root.ctl(move).out
+    assert "zone moved under global as" in root.ctl(move).out
 
 
 def test_node_certificates_are_still_renewed(fleet: Fleet) -> None:

@@ -73,7 +73,7 @@ def test_a_partition_lowers_the_score_and_marks_values_as_unknown(fleet: Fleet, 
     heartbeat_ms = twin.actual_state.runtime.last_heartbeat_time.ToMilliseconds()
     assert 0 < heartbeat_ms < twin.drift.last_evaluated_time.ToMilliseconds()
     assert twin.drift.last_sync_time == twin.connectivity.last_sync_time
-    assert table_row(root, "SEEN", "HEALTH", "TRUST") == ["linked", "OK", "1"]
+    assert table_row(root, "SEEN", "HEALTH", "TRUST") == ["connected", "OK", "1"]
 
     fleet.partition(zone)
     fleet.advance(seconds=15)

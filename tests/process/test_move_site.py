@@ -35,7 +35,7 @@ def test_replicas_and_relayed_nodes_follow_a_move(tmp_path: Path) -> None:
         wait_until(lambda: ctl("get", "nodes").out.count("LIVE") == 2, "the relay and its node")
         federation.processes["zone/r2"].stop()
 
-        assert "zone is below region now" in eventually(lambda: ctl(*MOVE)).out
+        assert "zone moved under region as" in eventually(lambda: ctl(*MOVE)).out
         late_replica = federation.start_controller("zone", 2)
         ctl(*MOVE, "--wait-for-nodes", "--wait-timeout", "2m")
         tls = federation.certificates.leaf_path("zone", Kind.NODE, "edge-1")

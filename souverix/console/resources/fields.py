@@ -64,7 +64,9 @@ _LABELS_AND_HINTS = {
 }  # fmt: skip
 
 #: Matches help sentences that describe command-line syntax.
-_CLI_SYNTAX = re.compile(r"--|`|^Repeatable|^Replaces |^Kind of |\b(?!UTC)[A-Z]{3,}\b")
+_CLI_SYNTAX = re.compile(
+    r"--|`|^Repeatable|^Replaces |^\w+ kind\.|exit code|^Exits with |\b(?!UTC)[A-Z]{3,}\b"
+)
 
 
 def build_fields(options: Mapping[str, click.Option]) -> list[Field]:
@@ -93,4 +95,4 @@ def adapt_help_text(help: str) -> str:
     """Returns the first paragraph of a help text, without the sentences that apply only to the command line."""
     text = display.humanize_message(" ".join(help.partition("\n\n")[0].split()))
     sentences = re.split(r"(?<=\.) ", re.sub(r"(?<!\w)'([^']*)'", r"“\1”", text))
-    return " ".join(s for s in sentences if not _CLI_SYNTAX.search(s) and "exit code" not in s)
+    return " ".join(s for s in sentences if not _CLI_SYNTAX.search(s))

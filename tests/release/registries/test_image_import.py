@@ -105,7 +105,10 @@ def test_a_moved_tag_changes_nothing_and_is_not_signed(
 
     registry.push(blobs, other, "moved:1.0")
 
-    assert f"moved 1.0 is {signed} for ever" in top(*IMPORT, tagged, code=ExitCode.USAGE).err
+    assert (
+        f"moved 1.0 is permanently bound to {signed}"
+        in top(*IMPORT, tagged, code=ExitCode.USAGE).err
+    )
     assert top(*IMPORT, f"{tagged}@{signed}").json["artifact"]["spec"]["digest"] == signed
     printed = top(*IMPORT, tagged, "--component-version", "1.1")
     assert "no cosign signature" in printed.err

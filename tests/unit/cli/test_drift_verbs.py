@@ -246,7 +246,7 @@ async def test_a_waiver_is_revoked(serve: Serve, controller: ScriptedController)
     )
     address = await serve(controller)
     ran = await ctl("delete", "waiver", "n1", "components.app.target_version", "--server", address)
-    assert ran.out.startswith("waiver of components.app.target_version of n1 revoked")
+    assert ran.out.startswith("waiver for components.app.target_version on n1 revoked")
     (sent,) = controller.requests(node_pb2.RevokeDriftWaiverRequest)
     assert (sent.name, sent.field) == ("nodes/n1", "components.app.target_version")
 

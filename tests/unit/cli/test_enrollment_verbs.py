@@ -89,7 +89,7 @@ async def test_who_waits_is_listed_with_its_key(
     ran = await ctl("get", "enrollments", "--pending", "--server", await serve(controller))
     for shown in ("zone-1/edge-7", "PENDING", "0123456789abcdef"):
         assert shown in ran.out
-    for shown in ("zone-1/tpm-fe", "fe" * 8, "edge-8, manufacturer not proved: it is on no list"):
+    for shown in ("zone-1/tpm-fe", "fe" * 8, "edge-8, manufacturer unverified: it is on no list"):
         assert shown in ran.out
     (request,) = controller.requests(enrollment_pb2.ListEnrollmentsRequest)
     assert list(request.stages) == [enrollment_pb2.ENROLLMENT_STAGE_PENDING]

@@ -135,8 +135,8 @@ async def test_a_refused_resource_does_not_stop_the_others(
     assert ran.exit_code == ExitCode.FAILED
     sent = controller.requests(policy_pb2.UpdatePolicyRequest)
     assert [each.policy.etag for each in sent] == ["etag of p1", "etag of p2"]
-    assert "1 change made" in ran.err
-    assert "not made: change policy a1/p1\nerror: ABORTED: changed meanwhile" in ran.err
+    assert "1 change applied" in ran.err
+    assert "not applied: change policy a1/p1\nerror: ABORTED: changed meanwhile" in ran.err
     assert "1 of 2 changes could not be applied" in ran.err
 
 

@@ -130,7 +130,7 @@ READING = audit_pb2.VerifyAuditResponse(
 @pytest.mark.parametrize(
     ("steps", "exit_code", "said"),
     [
-        ([READING, verdict(intact=True), summary(streams=1, events=7)], 0, "0 faulty"),
+        ([READING, verdict(intact=True), summary(streams=1, events=7)], 0, "0 corrupt"),
         ([verdict(error="hash at 3"), summary(streams=1, corrupt_streams=1)], 8, "hash at 3"),
         ([verdict(error="hash at 3"), summary(streams=1)], 8, "hash at 3"),
         ([READING, verdict(intact=True)], 8, "without sending a summary"),
@@ -254,7 +254,7 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
         "archive 30.0 MiB in 31 files before commit 120000",
         "4% of the 2 GiB limit",
         "history: reports 30d, state 400d",
-        "history of a1: on hold",
+        "history of a1: retention hold",
         "history of al (not in the tree below): on hold",
     ):
         assert part in ran.out

@@ -93,7 +93,7 @@ async def test_each_owner_signs_a_succession_once(here: Path) -> None:
     assert "generation = 2" in (await sign(alice, "1")).err
     assert "not the key of a signer with signs_pins" in (await sign(vendor)).err
     for _ in range(2):
-        assert "signed by alice: it needs 1 more signature" in (await sign(alice)).err
+        assert "signed by alice: 1 more signature required" in (await sign(alice)).err
     assert "contains pins that differ" in (await sign(bob, "other")).err
     for signer in (bob, alice, carol):
         assert "signed by alice, bob: ready to publish" in (await sign(signer)).err

@@ -81,7 +81,7 @@ COLUMNS: Columns = {
     Wide("METHOD"): _format_action,
     Minor("SOURCE"): "record.source",
     Minor("DOMAIN"): "domain",
-    Key("EVENT"): lambda entry: f"{entry.controller}:{entry.sequence}",
+    Key("POSITION"): lambda entry: f"{entry.controller}:{entry.sequence}",
     "REASON": _format_reason,
     "CHANGES": lambda entry: "; ".join(format_audit_changes(entry)),
 }

@@ -139,7 +139,7 @@ HISTORY_TABLES: dict[str, tuple[type[Any], Columns]] = {
     ),
     aspect_names.LOCAL_EVENT: (
         observation_pb2.LocalEvent,
-        {"SEVERITY": "severity", "EVENT": "type", "TEXT": "text", "VALUES": _format_values},
+        {"SEVERITY": "severity", "EVENT": "type", "MESSAGE": "text", "VALUES": _format_values},
     ),
 }
 

@@ -75,8 +75,8 @@ async def test_a_manufacturers_file_is_imported_as_it_comes(root: Controller) ->
     command += " --node-column 'Serial No' --key-column ek"
     assert "202 endorsement keys would be imported" in await run(root, f"{command} --dry-run")
     assert not hardware.admits_tpms(root.state, "global")
-    assert "202 endorsement keys listed, 0 unchanged" in await run(root, command)
-    assert "0 endorsement keys listed, 202 unchanged" in await run(root, command)
+    assert "202 endorsement keys imported, 0 unchanged" in await run(root, command)
+    assert "0 endorsement keys imported, 202 unchanged" in await run(root, command)
     assert hardware.find_listing(root.state, "global", fingerprint(first)) == (
         "north",
         "sn-a",
