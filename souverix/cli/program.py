@@ -74,7 +74,7 @@ SECTIONS = {
             "commands.config:group",
             "Manage contexts (controller addresses and credentials).",
         ),
-        "console": (".console.verbs:console", "Show the fleet in a browser."),
+        "console": (".console.verbs:console", "Start a local web console."),
         "doctor": ("commands.diagnosis:doctor", "Diagnose problems connecting to a controller."),
         "support-bundle": (
             "commands.diagnosis:support_bundle",

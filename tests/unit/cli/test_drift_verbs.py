@@ -215,7 +215,7 @@ async def test_a_waiver_is_sent_with_its_end(serve: Serve, controller: ScriptedC
         "--etag", "e1", "--server", address,
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.startswith("configuration.log of n1 waived until 20")
+    assert ran.out.startswith("configuration.log on n1 waived until 20")
     (sent,) = controller.requests(node_pb2.WaiveDriftRequest)
     assert (sent.name, sent.field, sent.reason) == ("nodes/n1", "configuration.log", "debugging")
     assert (sent.any_value, sent.etag) == (True, "e1")

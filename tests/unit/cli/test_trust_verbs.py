@@ -34,7 +34,7 @@ async def test_a_revocation_says_what_is_void(serve: Serve, controller: Scripted
         "--void-since", "2026-03-01T10:00:00Z", "--public-key", KEY, "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
-    assert "17 events void" in ran.out
+    assert "17 events invalidated" in ran.out
     (request,) = controller.requests(signing_key_pb2.RevokeControllerRequest)
     assert (request.controller, request.reason) == ("zone-control", "taken over")
     assert request.void_since.ToJsonString() == "2026-03-01T10:00:00Z"
