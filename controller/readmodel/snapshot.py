@@ -16,7 +16,7 @@ from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, NodeColumns, Rows
 from controller.readmodel.totals import UPDATES
-from controller.readmodel.trust_scores import compute_trust_findings, compute_trust_scores
+from controller.readmodel.trust_scores import compute_trust_concerns, compute_trust_scores
 from souverix.v1 import drift_pb2, node_pb2
 
 ALL_ROWS = slice(None)
@@ -95,7 +95,7 @@ class Snapshot:
         """Returns each node's bitmask of findings that lower its trust score (see
         `controller/fleet/trust_score.py`).
         """
-        return compute_trust_findings(
+        return compute_trust_concerns(
             self.columns, rows, self._unchanged_until_ms(rows), self.now_ms
         )
 

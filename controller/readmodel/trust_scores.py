@@ -16,7 +16,7 @@ from souverix.trust.identity import Kind
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 
 
-def compute_trust_findings(
+def compute_trust_concerns(
     columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int
 ) -> Column:
     """Returns each node's bitmask of findings that lower its trust score.
@@ -36,7 +36,7 @@ def compute_trust_findings(
     )
     width = len(installed)
     pairs = columns.column("domain", rows) * np.int64(width) + columns.column("installed", rows)
-    doubts = (
+    concerns = (
         columns.column("doubts", rows)
         | _map_distinct(
             lambda p: evaluator.of_software(domains[p // width], installed[p % width]), pairs, int
@@ -47,19 +47,19 @@ def compute_trust_findings(
     )
     has_key_files = columns.column("key_storage", rows) == KEY_STORAGE_FILES
     codes = columns.column("domain", rows)
-    doubts |= has_key_files * _map_distinct(
+    concerns |= has_key_files * _map_distinct(
         lambda code: evaluator.of_key_files(domains[code]), codes, int
     )
     old_ms, until_ms = (
         columns.column(n, rows) for n in ("attestation_old_ms", "attested_until_ms")
     )
-    all_doubts: Column = evaluator.of_age(doubts, old_ms, until_ms, known_until_ms)
-    return all_doubts
+    all_concerns: Column = evaluator.of_age(concerns, old_ms, until_ms, known_until_ms)
+    return all_concerns
 
 
-def compute_trust_scores(doubts: Column) -> Column:
+def compute_trust_scores(concerns: Column) -> Column:
     """Returns the score of each node, or `NO_SCORE`."""
-    return _map_distinct(compute_trust_score, doubts, float)
+    return _map_distinct(compute_trust_score, concerns, float)
 
 
 def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState) -> None:

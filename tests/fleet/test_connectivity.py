@@ -30,7 +30,7 @@ def test_a_partitioned_node_is_autonomous_until_it_has_replayed(fleet: Fleet) ->
     connectivity = zone.node("edge-1").connectivity
     assert connectivity.link.mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
     assert connectivity.link.reason == "connection_lost"
-    assert re.search(r"no link for [\d.]+ s, limit 10 s", connectivity.link.evidence)
+    assert re.search(r"disconnected for [\d.]+ s, limit 10 s", connectivity.link.evidence)
     assert connectivity.sync_debt.HasField("behind")
 
     fleet.record_reports(node, count=5)

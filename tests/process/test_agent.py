@@ -369,7 +369,7 @@ def test_a_second_agent_of_the_same_node_is_refused(fleet: Fleet) -> None:
 
     @eventually
     def _() -> None:
-        assert f"not accepted as the agent of {NODE}" in second.log_path.read_text()
+        assert f"authentication failed for node {NODE}" in second.log_path.read_text()
 
     second.stop()
     fleet.wait_for(fleet.issue(), State.DELIVERY_STATE_SUCCEEDED)

@@ -70,7 +70,7 @@ healthy_s = 0.5
         assert f"{ZONE}/artifacts/gateway-2" in updated
         audited = zone("get", "audit", "-o", "json").out
         assert (
-            "the update of gateway to version 2.0 has changed configuration, files, as stated by"
+            "the update of gateway to version 2.0 changed configuration, files, as declared by"
             in audited
         )
 

@@ -113,7 +113,7 @@ def test_every_page_shows_the_fleet_without_scripts(
 def test_sums_lead_to_the_nodes_that_were_counted(running: Running) -> None:
     with running.browser() as browser:
         page = browser.get(f"/domains/{TOP}/nodes?by=id&filter=id+!=+n2")
-        assert "has no groups" in page.text
+        assert "cannot group by" in page.text
         page = browser.get(f"/domains/{TOP}/nodes?by=component_type&filter=id+!=+n2")
         link = re.search(r'<a href="([^"]*)">unknown</a>', page.text)
         assert link is not None

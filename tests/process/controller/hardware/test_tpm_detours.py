@@ -67,7 +67,7 @@ async def test_a_known_name_or_a_relay_token_does_not_pass_the_demand(site: Site
     await site.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="lost"))
     for kind in (Kind.NODE, Kind.RELAY):
         new.own = site.by_hand(kind, "n1")
-        assert "demands hardware keys" in await new.link()
+        assert "requires hardware keys" in await new.link()
     old.own = await old.recover(new_tls_key())
     assert not await old.link()
 

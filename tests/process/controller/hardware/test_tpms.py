@@ -103,7 +103,7 @@ async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) ->
     assert NODE_SPEC.require(site.state, "hall", "nodes/n1").labels == {"rack": "7"}
     assert site.binding().endorsement_key == machine.swtpm.fingerprints[1]
     assert site.binding().evidence == tpm_pb2.TPM_EVIDENCE_LISTED
-    assert "key for secrets" in await machine.link(bytes(32))
+    assert "secret encryption key" in await machine.link(bytes(32))
     assert not await machine.link(machine.keys.secrets.public.point)
 
     first = machine.own
@@ -237,7 +237,7 @@ async def test_a_token_proves_no_hardware_and_a_demand_spares_enrolled_nodes(sit
         site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()), "demands"
     )
     second.own = site.by_hand(Kind.NODE, "n2")
-    assert "demands hardware keys" in await second.link()
+    assert "requires hardware keys" in await second.link()
     assert "demands hardware keys" in await second.enroll(token)
     await second.approve()
     assert not await second.enroll(token)

@@ -248,9 +248,9 @@ async def test_bad_commands_are_refused_with_their_cause(served: Controller) -> 
     big.apply_config.components["app"].document.update({"x": "y" * MAX_ACTION_BYTES})
     bad = grpc.StatusCode.INVALID_ARGUMENT
     for request, expected, cause in (
-        (asking(), bad, "exactly one of nodes and domain"),
+        (asking(), bad, "exactly one of nodes or domain"),
         (asking("n1", action=command_pb2.Action()), bad, "exactly one of ping"),
-        (asking("n1", action=big), bad, "at most"),
+        (asking("n1", action=big), bad, "action is too large"),
         (asking("n1", ttl=lasting(31 * 24 * 3600)), bad, "30 days"),
         (asking("n1", ttl=lasting(-1)), bad, "positive"),
         (asking("n1", "n7", "n8"), grpc.StatusCode.NOT_FOUND, "n7, n8"),

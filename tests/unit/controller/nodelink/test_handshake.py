@@ -37,10 +37,10 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
     journal: Any = SimpleNamespace(
         identity=SimpleNamespace(domain=ROOT, controller="global-control"), state=state
     )
-    with pytest.raises(ConnectionRejected, match="does not know its authority yet"):
+    with pytest.raises(ConnectionRejected, match="until it has completed its first sync"):
         enrollment.check(journal, HELLO, 1.0)
     state.take_over(known.state)
     assert enrollment.check(journal, HELLO, 1.0).domain == ROOT
     enrollment.is_bound = lambda: True
-    with pytest.raises(ConnectionRejected, match="has no autonomy"):
+    with pytest.raises(ConnectionRejected, match="autonomy does not include can_operate_isolated"):
         enrollment.check(journal, HELLO, 1.0)

@@ -78,7 +78,7 @@ async def test_coming_and_going_are_recorded_with_their_reasons(served: Controll
     await until(lambda: mode_of(served) == LIVE)
     live = served.body(ROOT, "nodes/n1", LINK_STATE)
     assert (live.reason, live.backlog_messages) == ("first_contact", 2)
-    assert live.evidence == "a link opened; 2 reports wait at the node"
+    assert live.evidence == "connected; 2 reports buffered on the node"
     await agent.say(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
     await until(lambda: mode_of(served) == DISCONNECTED)
     gone = served.body(ROOT, "nodes/n1", LINK_STATE)
@@ -137,7 +137,7 @@ async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
         agent = ScriptedAgent(served)
         await agent.greet()
         end = await agent.hear("goodbye")
-        assert "no heartbeat" in end.goodbye.message
+        assert "heartbeat timed out" in end.goodbye.message
         await until(lambda: mode_of(served) == AUTONOMOUS)
         assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
@@ -226,7 +226,7 @@ async def test_a_node_that_is_moved_is_sent_on(served: Controller) -> None:
 
 async def test_a_bad_handshake_is_refused_with_its_cause(served: Controller) -> None:
     for agent, cause in (
-        (ScriptedAgent(served, "Not An Id"), "not a node id"),
+        (ScriptedAgent(served, "Not An Id"), "invalid node ID"),
         (ScriptedAgent(served, source=""), "source"),
         (ScriptedAgent(served, source="x" * 200), "source"),
     ):

@@ -81,7 +81,7 @@ async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted
         for item in served.replica.state.audits
         if (record := item.write.body()).action == "node.attest"
     ]
-    assert "the update of app to version 2.0 has changed program, as stated by domains/" in message
+    assert "the update of app to version 2.0 changed program, as declared by domains/" in message
     await attest(served, agent, SOUND)
     assert state_of(served) == FAILED
 

@@ -37,10 +37,10 @@ async def test_a_deposit_is_durable_without_its_node(
 @pytest.mark.parametrize(
     ("node", "reports", "problem"),
     [
-        ("n1", [report(5, "v5")], "report 5 came where 1 was expected"),
+        ("n1", [report(5, "v5")], "report is out of sequence: expected 1, got 5"),
         ("nobody", [report(1, "v1")], "nobody is not known here"),
-        ("NO", [report(1, "v1")], "not a node id"),
-        ("n2", [report(1, "v1")], "n2 did not come through relay relay-1 last"),
+        ("NO", [report(1, "v1")], "invalid node ID"),
+        ("n2", [report(1, "v1")], "the last connection of node n2 was not through relay relay-1"),
     ],
 )
 @pytest.mark.usefixtures("behind")
@@ -149,4 +149,4 @@ async def test_a_deposit_stops_before_values_that_only_the_node_has(
     named = nodelink_pb2.Report(sequence=2, inventory=inventory)
     ack = await answered(relay, deposit(report(1, "v1"), named))
     assert ack.sequence == 1
-    assert "report 2 names blobs" in ack.problem
+    assert "report 2 references blobs" in ack.problem

@@ -122,8 +122,8 @@ def test_heartbeats_of_an_ended_link_mean_nothing(
 @pytest.mark.parametrize(
     ("batch", "complaint"),
     [
-        ({"nodes": [1, NODES]}, f"under index {NODES}, which no node has"),
-        ({"nodes": [2**32 - 1]}, "which no node has"),
+        ({"nodes": [1, NODES]}, f"unknown node index {NODES}"),
+        ({"nodes": [2**32 - 1]}, "unknown node index"),
         ({"nodes": [1, 2], "rtts_us": [5]}, "1 rtts_us came with 2 nodes"),
         ({"nodes": [], "backlogs": [5]}, "1 backlogs came with 0 nodes"),
     ],
@@ -138,7 +138,7 @@ def test_what_no_relay_may_send_is_named(
 def test_a_freed_index_is_unknown(heartbeats: RelayHeartbeats) -> None:
     heartbeats.ended(1)
     heartbeats.freed(1)
-    with pytest.raises(LinkProtocolError, match="under index 1"):
+    with pytest.raises(LinkProtocolError, match="unknown node index 1"):
         heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[1]), 1.0)
 
 

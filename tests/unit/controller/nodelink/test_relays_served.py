@@ -231,7 +231,7 @@ async def test_a_relay_that_reads_too_late_is_told_why_it_was_ended(served: Cont
         stream.take_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)
     assert stream.is_over
     [told] = [message async for message in stream.frames()]
-    assert "reads too slowly" in told.goodbye.message
+    assert "reading too slowly" in told.goodbye.message
     assert told.goodbye.HasField("retry_after")
 
 
@@ -248,10 +248,10 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
 @pytest.mark.parametrize(
     ("frame", "complaint"),
     [
-        ({"heartbeats": relay_pb2.HeartbeatBatch(nodes=[3])}, "index 3, which no node has"),
+        ({"heartbeats": relay_pb2.HeartbeatBatch(nodes=[3])}, "unknown node index 3"),
         (
             {"requests": relay_pb2.RequestBatch(requests=[request(3, report=report(1, "v"))])},
-            "index 3, which no node has",
+            "unknown node index 3",
         ),
         (
             {
@@ -259,7 +259,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
                     requests=[request(MAX_NODES_PER_RELAY, hello=HELLO)]
                 )
             },
-            "is too high",
+            "is out of range",
         ),
         (
             {
@@ -267,11 +267,11 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
                     requests=[relay_pb2.RelayedRequest(node=1)] * (MAX_BATCH_FRAMES + 1)
                 )
             },
-            "at most 1000 are allowed",
+            "(limit 1000)",
         ),
         (
             {"requests": relay_pb2.RequestBatch(requests=[relay_pb2.RelayedRequest(node=1)])},
-            "says nothing",
+            "received an empty frame",
         ),
         (
             {
@@ -279,13 +279,16 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
                     requests=[relay_pb2.RelayedRequest(node=1, closed=relay_pb2.StreamClosed())]
                 )
             },
-            "index 1 was closed",
+            "cannot close node index 1",
         ),
-        ({"hello": relay_pb2.RelayHello(relay="relay-1", source="x")}, "second handshake"),
-        ({}, "has no content that this version knows"),
+        (
+            {"hello": relay_pb2.RelayHello(relay="relay-1", source="x")},
+            "handshake is already complete",
+        ),
+        ({}, "empty or unsupported frame"),
         (
             {"deposit": relay_pb2.Deposit(node="n1", source="s")},
-            f"1 to {MAX_CUSTODY_REPORTS} are allowed",
+            f"must contain 1 to {MAX_CUSTODY_REPORTS} reports",
         ),
     ],
 )
@@ -317,4 +320,4 @@ async def test_a_stream_that_does_not_greet_is_refused(served: Controller) -> No
     relay = ScriptedRelay(served)
     await relay.say(heartbeats=relay_pb2.HeartbeatBatch())
     said = (await relay.hear()).goodbye
-    assert "in place of the hello" in said.message
+    assert "expected a hello frame" in said.message

@@ -156,7 +156,7 @@ async def test_a_gap_in_the_numbers_ends_the_link_with_what_was_expected(
     await agent.report_version(3, "3.0")
     end = await agent.hear("goodbye")
     assert end.goodbye.reason == PROTOCOL_ERROR
-    assert "report 3 came where 2 was expected" in end.goodbye.message
+    assert "report is out of sequence: expected 2, got 3" in end.goodbye.message
     assert version_of(served) in ("", "1.0")
 
 
@@ -173,10 +173,10 @@ async def test_bad_reports_end_the_link_and_change_nothing(served: Controller) -
         size_bytes=1, chunks=[observation_pb2.BlobChunk(digest="sha256:../x")]
     )
     for cause, body in (
-        ("has no content", {}),
-        ("at most", {"actual_state": huge}),
+        ("is empty or has an unsupported type", {}),
+        ("is too large", {"actual_state": huge}),
         ("names", {"inventory": observation_pb2.Inventory(blobs=[many])}),
-        ("as a digest", {"inventory": observation_pb2.Inventory(blobs=[no_digest])}),
+        ("invalid digest", {"inventory": observation_pb2.Inventory(blobs=[no_digest])}),
     ):
         agent, _ = await linked(served)
         await agent.report(1, **body)
@@ -288,7 +288,7 @@ async def test_a_compressed_chunk_is_stored_plain(served: Controller) -> None:
 
 @pytest.mark.parametrize(
     ("data", "cause"),
-    [(zlib.compress(bytes(1_000_000)), str(256 * 1024 + 1)), (b"plain", "cannot be decompressed")],
+    [(zlib.compress(bytes(1_000_000)), str(256 * 1024 + 1)), (b"plain", "failed to decompress")],
     ids=["too large", "not zlib"],
 )
 async def test_a_bad_compressed_chunk_ends_the_link(

@@ -74,5 +74,5 @@ async def test_a_key_for_secrets_of_another_form_is_refused(
     agent = AgentWithSecrets(served, shown=own)
     agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=b"short")
     answer = await agent.greet()
-    assert "encryption_key must have 32 bytes" in answer.goodbye.message
+    assert "encryption_key must be 32 bytes" in answer.goodbye.message
     assert pinned(served) is None

@@ -50,6 +50,6 @@ def test_an_untouched_backlog_is_taken_and_a_tampered_one_is_found_out(tmp_path:
     gone = REPORTS - 1
     with contextlib.closing(sqlite3.connect(tmp_path / "agent.db")) as database, database:
         database.execute("DELETE FROM report WHERE sequence = ?", (gone,))
-    with pytest.raises(BacklogViolation, match=f"where {gone} is expected") as refused:
+    with pytest.raises(BacklogViolation, match=f"out of sequence: expected {gone},") as refused:
         replayed(tmp_path)
     assert refused.value.reason == "SEQUENCE_BROKEN"

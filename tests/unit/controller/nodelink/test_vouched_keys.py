@@ -124,7 +124,7 @@ async def test_a_hello_under_a_foreign_name_is_the_incident_of_the_caller(
     await served.create_node("n2")
     answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n2")).greet()
     found = await refused(served, answer, "WRONG_CERTIFICATE", "n2")
-    assert "asked for a link of n1" in found.evidence
+    assert "tried to connect as node n1" in found.evidence
 
 
 async def test_a_caller_that_is_no_node_here_is_only_audited(served: Controller) -> None:
@@ -264,7 +264,7 @@ async def test_what_a_relay_kept_is_taken_when_a_vouched_key_has_signed_it(
         lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test")
     )
     await relay.say(deposit=deposit("v1"))
-    assert "no certificate has vouched" in (await relay.hear_kind("deposit")).problem
+    assert "is not bound to a certificate" in (await relay.hear_kind("deposit")).problem
 
 
 async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_revoked(
@@ -367,7 +367,7 @@ async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_i
     assert found.kind == reconnect_pb2.INCIDENT_KIND_WRONG_KEY
     assert found.offered_key_id == compute_key_id(other.public_key)
     assert found.certificate == fingerprint(own.leaf)
-    assert "vouches for the one offered" in found.evidence
+    assert "the new key is bound to certificate" in found.evidence
     assert pinned(served).public_key == key_of("n1").public_key
 
 

@@ -385,11 +385,14 @@ def test_search_and_urgency_follow_from_other_fields(text: str, equal: str) -> N
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("colour = red", "position 1: 'colour' is not a field; the fields are "),
-        ("a=1", "the fields are attestation, attested_until, battery, compliance, "),
+        ("colour = red", "position 1: unknown field 'colour'; valid fields are "),
+        ("a=1", "valid fields are attestation, attested_until, battery, compliance, "),
         ("mode = GREEN", "position 8: expected one of UNSPECIFIED, LIVE, DELAYED, "),
         ("score > much", "position 9: expected a number after >, not 'much'"),
-        ("create_time > yesterday", "position 15: expected a time such as 2026-02-27T03:45:00Z"),
+        (
+            "create_time > yesterday",
+            "position 15: expected a timestamp such as 2026-02-27T03:45:00Z",
+        ),
         ("create_time > 2026-02-30T00:00:00Z", "expected a time"),
         ("stale_by > soon", "expected a duration such as 90s"),
         ("stale_by > 99999999999999999999d", "expected a duration of less"),
@@ -398,11 +401,17 @@ def test_search_and_urgency_follow_from_other_fields(text: str, equal: str) -> N
             "unconfirmed > true",
             "position 1: unconfirmed is true or false: it is compared by =, !=, :",
         ),
-        ("tags = lab", "tags is a set of words: it is compared by :, not by ="),
-        ("labels = site", "labels is a set of named values: it is compared by :"),
+        (
+            "tags = lab",
+            "operator = is not supported for tags, which is a set of strings (supported: :)",
+        ),
+        (
+            "labels = site",
+            "operator = is not supported for labels, which is a map of labels (supported: :)",
+        ),
         ("version < newest", "expected a version such as 1.4.7"),
         ("mode", 'position 5: expected =, !=, <, <=, >, >= or ":" after mode'),
-        ("spec.colour = 1", "is not a field"),
+        ("spec.colour = 1", "unknown field"),
     ],
 )
 def test_refusals_say_where_and_what_was_expected(text: str, told: str) -> None:

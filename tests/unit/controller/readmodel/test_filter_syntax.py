@@ -84,14 +84,14 @@ def test_grammar(text: str, wanted: str) -> None:
         ("a AND", 6, "a field"),
         ("a OR", 5, "a field"),
         ("OR a", 1, "a field"),
-        ("AND a", 1, "a field, not AND"),
-        ("a AND OR b", 7, "a field, not OR"),
+        ("AND a", 1, "a field before AND"),
+        ("a AND OR b", 7, "a field before OR"),
         ("NOT", 4, "a field"),
         ("(a", 3, '")"'),
-        ("a)", 2, "a field, AND, OR, or the end"),
+        ("a)", 2, "a field, AND, OR, or end of input"),
         ("()", 2, "a field"),
         ("a.", 3, 'a name after "."'),
-        ('a = "b', 5, "does not end"),
+        ('a = "b', 5, "unterminated quoted string"),
         ("a = (b OR c)", 5, 'a value after "="'),
         ("f(a)", 2, ""),
         ("a == b", 4, 'a value after "="'),
@@ -106,14 +106,14 @@ def test_refusals_name_position_and_what_was_expected(
         # A word alone and a group: no function is known, and no field without a comparison either.
         assert shape(parse_filter(text)) == "(f & a)"
         return
-    with pytest.raises(InvalidWrite, match=rf"filter, position {position}: ") as caught:
+    with pytest.raises(InvalidWrite, match=rf"invalid filter at position {position}: ") as caught:
         parse_filter(text)
     assert expected in str(caught.value)
     assert caught.value.metadata["field"] == "filter"
 
 
 def test_length_terms_and_depth_are_bounded() -> None:
-    with pytest.raises(InvalidWrite, match="bytes long"):
+    with pytest.raises(InvalidWrite, match="filter is too long"):
         parse_filter("a" * (MAX_FILTER_BYTES + 1))
     parse_filter(" ".join(["a"] * MAX_COMPARISONS))
     with pytest.raises(InvalidWrite, match="more than 64 comparisons"):
@@ -129,6 +129,6 @@ def test_any_text_is_parsed_or_refused_by_position(text: str) -> None:
     try:
         parse_filter(text)
     except InvalidWrite as error:
-        found = re.match(r"filter, position (\d+): ", str(error))
+        found = re.match(r"invalid filter at position (\d+): ", str(error))
         assert found is not None
         assert 1 <= int(found[1]) <= len(text) + 1

@@ -90,5 +90,5 @@ async def test_the_filter_of_a_group_selects_its_nodes(at: Snapshot, field: str)
     "field", ["", "id", "labels", "report_time", "score", "colour", "region = x AND domain", "a b"]
 )
 def test_a_field_without_groups_is_refused(field: str) -> None:
-    with pytest.raises(InvalidField, match="has no groups"):
+    with pytest.raises(InvalidField, match="cannot group by"):
         Grouping(field)

@@ -114,8 +114,8 @@ def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
     [
         ("colour", "'colour' is not a sortable field"),
         ("tags", "'tags' is not a sortable field"),
-        ("score down", 'expected a field, or a field and "desc"'),
-        ("score,", 'expected a field, or a field and "desc"'),
+        ("score down", 'expected "FIELD" or "FIELD desc"'),
+        ("score,", 'expected "FIELD" or "FIELD desc"'),
         ("score,version,region,phase,mode", "more than 4 fields"),
         ("x" * 600, "longer than 512 bytes"),
     ],

@@ -140,8 +140,8 @@ def test_a_command_that_would_not_fit_into_a_commit_is_refused() -> None:
         )
     )
     many = {f"d{i}": ("n1",) for i in range(MAX_COMMAND_BYTES // 60_000 + 1)}
-    with pytest.raises(InvalidWrite, match="in parts"):
+    with pytest.raises(InvalidWrite, match="split the targets"):
         build_command_facts(asking(action=action), "c1", many, "me", START_MS)
     long_ids = tuple(f"n{i:062d}" for i in range(5_000))
-    with pytest.raises(InvalidWrite, match="in parts"):
+    with pytest.raises(InvalidWrite, match="split the targets"):
         build_command_facts(asking(), "c1", {"a": long_ids}, "me", START_MS)

@@ -163,7 +163,7 @@ def test_a_return_with_a_backlog_is_replayed_with_its_progress_rate_and_end() ->
     last = table.reconciled("n1", 61.0)
     assert last is not None
     assert (last.mode, last.reason, last.backlog) == (Mode.LIVE, "replay_completed", 0)
-    assert "all 100 reports are in effect, 10.0 s after" in last.evidence
+    assert "replayed all 100 reports in 10.0 s" in last.evidence
 
 
 def test_a_small_backlog_is_no_replay() -> None:

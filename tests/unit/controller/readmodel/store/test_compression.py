@@ -29,7 +29,7 @@ def test_rows_from_before_the_dictionary_can_still_be_read() -> None:
 
 @pytest.mark.parametrize("packed", [b"", b"\7abc", b"\1abc", b"\2abc"])
 def test_what_was_not_packed_here_is_refused(packed: bytes) -> None:
-    with pytest.raises(ValueError, match=r"packed as|decompress|frame"):
+    with pytest.raises(ValueError, match=r"unsupported compression format|decompress|frame"):
         Compression().unpack(packed)
 
 

@@ -133,7 +133,7 @@ async def test_store_of_another_format_or_of_other_meaning_is_discarded(
 
 async def test_one_directory_serves_one_process(opened: Opened, path: Path, log: Log) -> None:
     second = Opened(path, log)
-    with pytest.raises(StoreInUse, match="data_dir of its own"):
+    with pytest.raises(StoreInUse, match="data_dir for each replica"):
         await second.open()
     await second.store.close()
 
@@ -151,7 +151,7 @@ async def test_file_that_cannot_be_read_any_more_ends_the_process_and_is_made_an
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE subjects SET aspects = x'0942'")
     connection.close()
-    with pytest.raises(StoreFileCorrupt, match="made anew from the log"):
+    with pytest.raises(StoreFileCorrupt, match="rebuild it from the event log"):
         one.state.winner(Key(ROOT, "nodes/n1", NODE_SPEC))
     log.write("nodes/n99", NODE_SPEC, node_pb2.NodeSpec())
     with pytest.raises(StoreFileCorrupt):
