@@ -26,11 +26,11 @@ from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend
 from federation.writes.stream_revocation import (
     Position,
-    domain_below,
-    new_key,
-    position_now,
-    seal_of,
-    streams_below,
+    build_key_grant,
+    build_revocation,
+    last_valid_position,
+    require_downstream_domain,
+    streams_in_subtree,
 )
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -214,13 +214,13 @@ class MemoryController:
     ) -> facts_pb2.StreamSealed:
         """Revokes a controller below. Its streams end at the given positions, by default at what is valid here now."""
         state = self.state
-        domain = domain_below(state, self.identity.domain, controller)
+        domain = require_downstream_domain(state, self.identity.domain, controller)
         if positions is None:
             positions = {
-                stream: position_now(state.streams[stream])
-                for stream in streams_below(state, controller, domain)
+                stream: last_valid_position(state.streams[stream])
+                for stream in streams_in_subtree(state, controller, domain)
             }
-        sealed = seal_of(state, controller, domain, positions, "compromised")
+        sealed = build_revocation(state, controller, domain, positions, "compromised")
         self.submit(
             lambda p: p.write(
                 domain, f"controllers/{controller}", STREAM_SEALED, sealed, principal="user:test"
@@ -230,8 +230,8 @@ class MemoryController:
 
     def grant_key(self, controller: str, public_key: bytes) -> None:
         """Grants a new key to a controller below."""
-        domain = domain_below(self.state, self.identity.domain, controller)
-        grant = new_key(self.state, controller, domain, public_key)
+        domain = require_downstream_domain(self.state, self.identity.domain, controller)
+        grant = build_key_grant(self.state, controller, domain, public_key)
         self.submit(
             lambda p: p.write(
                 domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"

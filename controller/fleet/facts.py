@@ -24,7 +24,7 @@ from federation.rules.streams import own_stream
 from federation.state.conflicts import ConflictLedger
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
-from federation.writes.node_chains import chains_of
+from federation.writes.node_chains import find_placement_chains
 from souverix.internal.v1 import event_pb2
 
 #: Length of an etag in hexadecimal digits, the same as in `federation/`.
@@ -102,7 +102,7 @@ def subject_domains(facts: Facts, subject: str) -> list[str]:
     domains = state.domains_of_subject.get(subject, ())
     if len(domains) < 2 or not subject.startswith("nodes/"):
         return list(domains)
-    chains = chains_of(state, state, subject, domains)
+    chains = find_placement_chains(state, state, subject, domains)
     return list(chains[0].domains if chains else domains)
 
 
@@ -121,7 +121,7 @@ def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "")
     domains = state.domains_of_subject.get(subject, ())
     if within and within not in domains:
         domains = (*domains, within)
-    for chain in chains_of(state, facts, subject, domains, within):
+    for chain in find_placement_chains(state, facts, subject, domains, within):
         if not lived_in or lived_in in chain.domains:
             return Home(chain.home, chain.epoch, chain.claims > 1) if chain.home else None
     return None

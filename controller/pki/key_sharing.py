@@ -30,7 +30,7 @@ from controller.pki.signing_keys import SigningKeys
 from controller.scheduling.tasks import run_uninterrupted
 from federation.events.identifiers import Origin
 from federation.state.state import FederationState
-from federation.writes.signing_blocked import blocked_reason, key_not_in_force
+from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
 from souverix.trust.authority import Authority
 from souverix.trust.errors import TrustError
 
@@ -125,7 +125,7 @@ class KeySharing:
         """
         async with self._lock:
             if reason := self.signing_blocked:
-                raise key_not_in_force(reason)
+                raise signing_blocked_error(reason)
             if self._record_version > self.store.shared.version:  # An earlier local write failed.
                 await self._take(await self._log.get_record(RECORD_NAME))
             shared = self.store.shared.changed(self._signer.current, changes)

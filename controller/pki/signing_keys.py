@@ -21,7 +21,7 @@ from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Origin
 from federation.state.state import FederationState
-from federation.writes.signing_blocked import key_reason
+from federation.writes.signing_blocked import check_signing_key
 from souverix.trust.errors import KeyUnreadable
 
 _log = logging.getLogger(__name__)
@@ -103,14 +103,14 @@ class SigningKeys:
 
     def follow(self, state: FederationState, origin: Origin, domain: str) -> None:
         """If the current key is not active according to the event log, switches to an available key that is."""
-        if not key_reason(state, origin, domain, self.key_id):
+        if not check_signing_key(state, origin, domain, self.key_id):
             return
         shared = self.store.shared
         for key in (shared.next_signing_key, *shared.signing_keys[::-1], self._beside, self._named):
             if (
                 key is not None
                 and state.keys.knows(origin.controller, key.key_id)
-                and not key_reason(state, origin, domain, key.key_id)
+                and not check_signing_key(state, origin, domain, key.key_id)
             ):
                 fields = {"old_key_id": self.key_id, "key_id": key.key_id}
                 self.current = key

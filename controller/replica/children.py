@@ -8,7 +8,7 @@ from federation.events.identifiers import controller_id_for_domain
 from federation.state.moves import find_reserving_move
 from federation.state.names import domains_with_collision
 from federation.state.state import FederationState
-from federation.sync.name_claims import serves_another
+from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import authority_pb2, domain_pb2
@@ -66,7 +66,7 @@ def id_conflict_reason(
         return f"domain {domain} is retired, and IDs cannot be reused"
     if domain in state.authority.records or domains_with_collision(state, f"domains/{domain}"):
         return f"domain ID {domain} has already been used; IDs cannot be reused"
-    if serves_another(state, controller, domain):
+    if serves_other_domain(state, controller, domain):
         return f"controller ID {controller} is already used by another domain"
     return id_reserved_reason(state, domain, parent, source)
 

@@ -15,7 +15,7 @@ from functools import partial
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.sync.driver import monotonic_ms, wall_ms
-from federation.sync.child_limits import ChildBudget, Limited, Measure, limit_of
+from federation.sync.child_limits import ChildBudget, DataCategory, LimitMeasure, read_child_limit
 from souverix.trust.durable_files import write_durably
 from souverix.v1 import child_limit_pb2
 
@@ -63,14 +63,16 @@ class ChildBudgets:
             fields = {"path": str(self._file), "error": str(error)}
             _log.warning("failed to persist the quota usage of children", extra=fields)
 
-    def _budget(self, controller: str, used: Mapping[Measure, float], since_ms: int) -> ChildBudget:
+    def _budget(
+        self, controller: str, used: Mapping[LimitMeasure, float], since_ms: int
+    ) -> ChildBudget:
         return ChildBudget(partial(self._limit, controller), used, since_ms)
 
     def _limit(self, controller: str) -> child_limit_pb2.ChildLimit:
         # Look up the limit on every use, because budgets are restored before the log is replayed.
         config, state = self._replica.config, self._replica.state
         child = state.authority.domain_served_by(controller) or ""
-        return limit_of(state, config.controller.domain, child)
+        return read_child_limit(state, config.controller.domain, child)
 
     def _encoded(self) -> bytes:
         now_ms = monotonic_ms()
@@ -88,7 +90,7 @@ class ChildBudgets:
             since_ms = monotonic_ms() - max(0, wall_ms() - stored["time_ms"])
             for controller, uses in stored["children"].items():
                 usage = {
-                    Measure(Limited(data), in_bytes): float(amount)
+                    LimitMeasure(DataCategory(data), in_bytes): float(amount)
                     for data, in_bytes, amount in uses
                 }
                 self._budgets[controller] = self._budget(controller, usage, since_ms)

@@ -20,7 +20,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.sync import fork_search
 from federation.sync.effects import Compare
-from federation.sync.session import Session
+from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -33,7 +33,7 @@ class StreamComparison:
         self,
         replica: Replica,
         journal: Journal,
-        session: Session,
+        session: SyncSession,
         send: Callable[[sync_pb2.Frame], None],
     ) -> None:
         self._replica = replica
@@ -74,12 +74,12 @@ class StreamComparison:
     async def take(self, frame: sync_pb2.Frame) -> None:
         """Handles a fork search request, response or truncation request from the peer.
 
-        Raises `PeerError` if the peer is not allowed to send the frame, `DataKept` if it requests observations that a
-        data policy restricts, and the same errors as `compare`.
+        Raises `PeerError` if the peer is not allowed to send the frame, `DataRestricted` if it requests observations
+        that a data policy withholds, and the same errors as `compare`.
         """
         state = self._replica.state
         if frame.HasField("find_fork"):
-            fork = await self._run(fork_search.answer(state, frame.find_fork))
+            fork = await self._run(fork_search.answer_find_fork(state, frame.find_fork))
             self._send(sync_pb2.Frame(fork_found=fork))
         elif frame.HasField("show_run"):
             stream = stream_from_message(frame.show_run.after.stream)
@@ -88,12 +88,12 @@ class StreamComparison:
                 stream
             ):
                 raise PeerError(f"stream {stream} is not shared with this child")
-            run_reply = await self._run(fork_search.show(state, frame.show_run))
+            run_reply = await self._run(fork_search.answer_show_run(state, frame.show_run))
             self._send(sync_pb2.Frame(run_shown=run_reply))
         elif frame.HasField("truncate"):
             if self._session.peer_role is not PeerRole.PARENT:
                 raise PeerError("a child cannot request truncation of its parent's streams")
-            streams = await self._run(fork_search.truncated_by_parent(state, frame.truncate))
+            streams = await self._run(fork_search.plan_parent_truncations(state, frame.truncate))
             if not streams:
                 # The parent is waiting for the truncation to close the session, so close it with an error instead.
                 raise PeerError("the events to truncate are not in this log")

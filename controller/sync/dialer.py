@@ -29,8 +29,8 @@ from federation.state.state import Applied
 from federation.sync.backoff import Backoff
 from federation.sync.effects import Close
 from federation.sync.grants import read_grant
-from federation.sync.session import Session
-from federation.sync.settings import HEARTBEAT_MS, PeerRole, Settings
+from federation.sync.session import SyncSession
+from federation.sync.settings import HEARTBEAT_MS, PeerRole, SyncSessionSettings
 from souverix.dial import dialer as dial
 from souverix.dial.status import reason_of
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
@@ -220,9 +220,9 @@ class ParentDialer:
 
     def _driver(self, journal: Journal, strategy: EffectiveSyncStrategy) -> SessionDriver:
         config = self._replica.config
-        session = Session(
+        session = SyncSession(
             self._replica.state,
-            Settings(
+            SyncSessionSettings(
                 controller=config.controller.id,
                 replica=config.controller.replica,
                 domain=config.controller.domain,

@@ -12,7 +12,7 @@ from controller.fleet.connectivity.schedule import grace_s
 from federation.events import aspects
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
-from federation.sync.session import Session
+from federation.sync.session import SyncSession
 
 #: The control events that "batch" mode defers. All others are time-sensitive or affect trust or authority.
 _BATCHED: Final = frozenset(
@@ -40,7 +40,7 @@ _URGENT: Final = {"push": _CONTROL | _TRUST, "batch": (_CONTROL - _BATCHED) | _T
 class DownstreamBatcher:
     """Decides when new commits are sent to a child. Nothing is deferred until `session` has caught up once."""
 
-    session: Session
+    session: SyncSession
 
     def __init__(self, config: ControllerConfig, children: Mapping[str, str]) -> None:
         """`children` maps each child's controller ID to its domain."""

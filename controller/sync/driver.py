@@ -41,9 +41,9 @@ from federation.sync.effects import (
 )
 from federation.sync.link.transport import PeerTooSlow
 from federation.sync.name_claims import receive_on_link
-from federation.sync.outbox import LogReading
-from federation.sync.pacing import holds_only_reports
-from federation.sync.session import Session
+from federation.sync.outbox import ReadLog
+from federation.sync.pacing import has_only_reports
+from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -103,7 +103,7 @@ class SessionDriver:
         self,
         replica: Replica,
         journal: Journal,
-        session: Session,
+        session: SyncSession,
         links: SessionListener,
         address: str,
         certificate: str = "",
@@ -250,7 +250,7 @@ class SessionDriver:
         for effect in effects:
             if isinstance(effect, Send):
                 self._put(effect.frame, is_backlog=effect.is_backlog)
-            elif isinstance(effect, LogReading):
+            elif isinstance(effect, ReadLog):
                 self.start_task(self._read(effect))
             elif isinstance(effect, Ingest):
                 self.start_task(self._ingest(effect))
@@ -324,7 +324,7 @@ class SessionDriver:
             self._execute(self.session.tick(monotonic_ms(), self._clock()))
             self._announce_in_sync()
 
-    async def _read(self, reading: LogReading) -> None:
+    async def _read(self, reading: ReadLog) -> None:
         try:
             commits = await self._replica.read_commits(
                 reading.first_offset, READ_BYTES, control_only=reading.control_only
@@ -412,7 +412,7 @@ class SessionDriver:
         # A domain spec includes the data policy, which determines whether observations are sent.
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._tree_changed = True
-        self._only_reports = self._only_reports and holds_only_reports(applied)
+        self._only_reports = self._only_reports and has_only_reports(applied)
         if self.downstream is not None:
             self.downstream.note(applied)
         self._schedule_wake()

@@ -32,10 +32,10 @@ from controller.sync.peer_view import PeerView
 from controller.sync.pending_grants import PendingGrants
 from controller.sync.schedules import SyncSchedules
 from federation.events.identifiers import StreamId
-from federation.sync.child_limits import Wait
+from federation.sync.child_limits import ChildThrottle
 from federation.sync.link.transport import PeerPath
-from federation.sync.phases import Phase
-from federation.sync.session import Session
+from federation.sync.phases import SyncPhase
+from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.tasks import spawn
@@ -87,7 +87,7 @@ class Links:
         self.session_listeners: list[Callable[[], None]] = []
         self._history: dict[str, _PeerHistory] = {}
         #: Each peer's most recent established session, retained after it closes for its acknowledged positions.
-        self._last_session: dict[str, Session] = {}
+        self._last_session: dict[str, SyncSession] = {}
         #: The monotonic time of the last frame in each peer's most recent closed session.
         self._heard_s: dict[str, float] = {}
         #: Each peer's in-sync periods from previous sessions.
@@ -125,7 +125,9 @@ class Links:
 
     def opened(self, driver: SessionDriver, role: PeerRole) -> None:
         """Registers a new session. An existing parent session stays active until the new one is established."""
-        has_parent_session = self.parent is not None and self.parent.session.phase is Phase.SYNCING
+        has_parent_session = (
+            self.parent is not None and self.parent.session.phase is SyncPhase.SYNCING
+        )
         if role is PeerRole.PARENT and not has_parent_session:
             self.parent = driver
 
@@ -269,7 +271,7 @@ class Links:
         return {
             driver.session.peer: driver
             for driver in drivers
-            if driver.session.phase is Phase.SYNCING
+            if driver.session.phase is SyncPhase.SYNCING
         }
 
     def parent_clock_ms(self) -> int | None:
@@ -371,7 +373,7 @@ class Links:
             controller,
             domain,
             role,
-            Phase.CLOSED,
+            SyncPhase.CLOSED,
             address,
             history.last_seen_ms,
             session.debt(wall_ms()) if session is not None else None,
@@ -469,7 +471,7 @@ class Links:
                 ),
                 None,
             )
-        return driver if driver is not None and driver.session.phase is Phase.SYNCING else None
+        return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
 
     def _leads_to(self, peer: str, domain: str | None) -> bool:
         """Returns whether a peer is the next hop towards a domain."""
@@ -485,7 +487,7 @@ class Links:
         return is_downstream and peer_domain is not None and table.is_within(domain, peer_domain)
 
 
-def _to_wall_time(wait: Wait) -> Wait:
+def _to_wall_time(wait: ChildThrottle) -> ChildThrottle:
     """Converts the end time of `wait` from the monotonic clock to Unix milliseconds."""
     return wait._replace(until_ms=wait.until_ms - monotonic_ms() + wall_ms())
 

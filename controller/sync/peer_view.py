@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from federation.sync.child_limits import Use, Wait
+from federation.sync.child_limits import ChildThrottle, LimitUsage
 from federation.sync.lag import SyncDebt
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 
 
@@ -18,7 +18,7 @@ class PeerView:
     controller: str
     domain: str
     role: PeerRole
-    phase: Phase
+    phase: SyncPhase
     address: str
     last_seen_ms: int | None
     debt: SyncDebt | None
@@ -27,9 +27,9 @@ class PeerView:
     next_attempt_ms: int | None
     last_in_sync_ms: int | None
     #: A child's usage of each rate limit.
-    uses: Sequence[Use] = ()
+    uses: Sequence[LimitUsage] = ()
     #: The data that is being throttled by a rate limit: the child's, or this controller's if the peer is the parent.
-    waits: Sequence[Wait] = ()
+    waits: Sequence[ChildThrottle] = ()
     #: When the next periodic sync or downstream batch is due. None if nothing is scheduled or the sync is overdue.
     next_sync_ms: int | None = None
     #: True if the peer is missing only reports that are batched until the next tick.

@@ -15,9 +15,9 @@ from controller.replica.replica import Replica
 from federation.sync.grants import (
     Grant,
     GrantRejected,
+    admission_blocker,
     lost_incarnation,
     verify_grant,
-    why_inadmissible,
 )
 from souverix.internal.v1.sync_pb2 import SignedGrant
 from souverix.trust.durable_files import write_durably
@@ -65,14 +65,14 @@ class PendingGrants:
         return {
             name: grant
             for name, grant in self._grants.items()
-            if not why_inadmissible(state, grant)
+            if not admission_blocker(state, grant)
         }
 
     def verify(self, signed: SignedGrant) -> Grant:
         """Verifies an untrusted grant and returns it. Raises `GrantRejected` if it is invalid or inadmissible."""
         state = self._replica.state
         grant = verify_grant(state, self._replica.config.controller.domain, signed)
-        if reason := why_inadmissible(state, grant):
+        if reason := admission_blocker(state, grant):
             raise GrantRejected(reason)
         return grant
 

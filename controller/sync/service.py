@@ -20,8 +20,8 @@ from controller.sync.downstream import DownstreamBatcher
 from controller.sync.driver import GOODBYE_TIMEOUT_S, SessionDriver
 from controller.sync.links import Links
 from federation.sync.grants import GrantRejected
-from federation.sync.session import Session
-from federation.sync.settings import PeerRole, Settings
+from federation.sync.session import SyncSession
+from federation.sync.settings import PeerRole, SyncSessionSettings
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.tasks import spawn
 from souverix.trust.identity import Kind
@@ -75,7 +75,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         self._replaying: dict[str, ReplayLimiter] = {}
         self._drivers: set[SessionDriver] = set()
 
-    async def Connect(  # noqa: N802 the contract's name
+    async def Connect(  # noqa: N802 gRPC method name
         self,
         request_iterator: AsyncIterator[sync_pb2.ConnectRequest],
         context: Any,
@@ -98,9 +98,9 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         replay_limit = ReplayLimiter(self._replaying)
         config = self._replica.config
         downstream = DownstreamBatcher(config, child_controllers(config, self._replica.state))
-        session = downstream.session = Session(
+        session = downstream.session = SyncSession(
             self._replica.state,
-            Settings(
+            SyncSessionSettings(
                 controller=config.controller.id,
                 replica=config.controller.replica,
                 domain=config.controller.domain,
@@ -150,11 +150,11 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         finally:
             await cancel_and_wait(session_task)
 
-    async def PresentGrant(  # noqa: N802 the contract's name
+    async def PresentGrant(  # noqa: N802 gRPC method name
         self, request: sync_pb2.PresentGrantRequest, context: Any
     ) -> sync_pb2.PresentGrantResponse:
         """Verifies an unknown child's grant and stores it for approval. Raises `JournalClosed` on a standby."""
-        self._replica.journal()
+        self._replica.require_leader()
         grants = self._links.grants
         try:
             await grants.add(grants.verify(request.grant))

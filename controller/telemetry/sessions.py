@@ -6,8 +6,8 @@ import time
 from collections.abc import Sequence
 
 from controller.scheduling.token_bucket import TokenBucket
-from federation.sync.phases import Phase
-from federation.sync.session import Session
+from federation.sync.phases import SyncPhase
+from federation.sync.session import SyncSession
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import NO_SPAN, Span, Telemetry
 
@@ -23,17 +23,17 @@ class SessionTrace:
         #: The trace context of the first span.
         self._root_context = ""
         self._span = NO_SPAN
-        self._phase = Phase.CLOSED
+        self._phase = SyncPhase.CLOSED
         self._ingest_spans = TokenBucket(
             MAX_INGEST_SPANS_PER_S, MAX_INGEST_SPANS_PER_S, time.monotonic()
         )
 
-    def note(self, session: Session) -> None:
+    def note(self, session: SyncSession) -> None:
         """Starts a new span if the session's phase has changed."""
         if session.phase is self._phase:
             return
         self.end()
-        if session.phase is not Phase.CLOSED:
+        if session.phase is not SyncPhase.CLOSED:
             self._phase = session.phase
             self._span = self._telemetry.span(
                 f"sync.{session.phase.value}",
@@ -45,7 +45,7 @@ class SessionTrace:
     def end(self) -> None:
         """Ends the current span. Must be called when the session ends for any reason."""
         self._span.end()
-        self._span, self._phase = NO_SPAN, Phase.CLOSED
+        self._span, self._phase = NO_SPAN, SyncPhase.CLOSED
 
     def ingest(self, runs: Sequence[event_pb2.Run], size_bytes: int) -> Span:
         """Returns a span that covers committing a received batch to the local log."""

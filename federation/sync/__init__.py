@@ -1,1 +1,1 @@
-"""How two controllers exchange events: sessions, flow control and bundles."""
+"""The sync protocol between controllers: sessions, flow control, fork repair and bundles."""

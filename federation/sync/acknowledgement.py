@@ -1,7 +1,8 @@
-"""Tracks how far streams are durable on both sides of one session.
+"""Tracks how far each stream is durable on both sides of a sync session.
 
-A position says what a peer holds, so that this is not sent again. For telemetry, a position is not an acknowledgement,
-because an event may refer to a blob that has not arrived yet (see `federation.sync.pending_acknowledgements`).
+A peer's *position* shows which events it has, so that they are not sent again. A position normally also serves as an
+acknowledgement. Telemetry is the exception, because an event may refer to a blob that has not arrived yet. Such an
+event is stored and applied immediately, but is acknowledged only when the blob's chunks are durable too.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
 from federation.sync.comparison import POSITIONS_PER_FRAME
-from federation.sync.lag import RateMeter, SyncDebt, debt_of
+from federation.sync.lag import RateMeter, SyncDebt, compute_sync_debt
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.sync.pending_acknowledgements import PendingAcknowledgements
@@ -20,7 +21,7 @@ from souverix.internal.v1 import sync_pb2
 
 
 class Acknowledgements:
-    """Both directions of one session between the domain `domain` and its peer."""
+    """The acknowledgements sent and received in one session by the controller of `domain`."""
 
     def __init__(
         self,
@@ -33,7 +34,7 @@ class Acknowledgements:
     ) -> None:
         #: Last event of each stream that the peer has acknowledged.
         self.acked: dict[StreamId, int] = {}
-        #: The control streams among them, by domain.
+        #: The acknowledged control streams, by domain.
         self._acked_control: dict[str, set[StreamId]] = {}
         self.pending = PendingAcknowledgements(known=not keeps_values)
         #: Revoked streams that are not sent, because they do not continue the peer's version.
@@ -44,21 +45,25 @@ class Acknowledgements:
         self._scope = scope
         self._outbox = outbox
 
-    # What the peer holds.
+    # Incoming acknowledgements.
 
     def position(self, stream: StreamId, sequence: int) -> None:
-        """Records that the peer holds a stream up to this event. For telemetry, the blobs may still be missing."""
+        """Records that the peer has a stream up to `sequence`. For telemetry, it may still be missing blobs."""
         self._outbox.peer_holds(stream, sequence)
         if stream.lane is not Lane.TELEMETRY:
             self._advance(stream, sequence)
 
     def peer_sent(self, stream: StreamId, sequence: int) -> None:
-        """Records that the peer sent a stream up to this event. It holds the events and their blobs."""
+        """Records that the peer sent a stream up to `sequence`, which implies that it has the events and blobs."""
         self._outbox.peer_holds(stream, sequence)
         self._advance(stream, sequence)
 
     def take(self, ack: sync_pb2.Ack, peer_domain: str, now_ms: int) -> dict[StreamId, int]:
-        """Returns the positions in an acknowledgement, none beyond what is held here. Raises `InvalidWrite`."""
+        """Processes an acknowledgement, and returns its positions clamped to the local log.
+
+        Raises:
+            InvalidWrite: If a stream ID is malformed.
+        """
         positions: dict[StreamId, int] = {}
         for entry in ack.streams:
             stream = stream_from_message(entry.stream)
@@ -66,18 +71,18 @@ class Acknowledgements:
             if sequence > 0:
                 positions[stream] = sequence
         if ack.durable_at == peer_domain:
-            gained = sum(max(0, n - self.acked.get(s, 0)) for s, n in positions.items())
-            self._rate.add(gained, now_ms)
+            newly_acked = sum(max(0, n - self.acked.get(s, 0)) for s, n in positions.items())
+            self._rate.add(newly_acked, now_ms)
             for stream, sequence in positions.items():
                 self._advance(stream, sequence)
         return positions
 
     def agree_on(self, domain: str) -> bool:
-        """Tells whether both sides hold events of one control stream of a domain. Then they mean the same domain."""
-        return any(self._state.received(each) for each in self._acked_control.get(domain, ()))
+        """Returns whether both sides share a control stream of `domain`, which rules out an ID collision."""
+        return any(self._state.received(stream) for stream in self._acked_control.get(domain, ()))
 
     def sent_positions(self) -> dict[StreamId, int]:
-        """Returns the peer's acknowledged positions of streams sent to it, none beyond what is held here."""
+        """Returns the peer's acknowledged positions in the outgoing streams, clamped to the local log."""
         return {
             stream: min(sequence, self._state.received(stream))
             for stream, sequence in self.acked.items()
@@ -86,7 +91,7 @@ class Acknowledgements:
 
     @property
     def all_acknowledged(self) -> bool:
-        """Tells whether the peer has acknowledged everything sent, and nothing is held back."""
+        """Whether the peer has acknowledged every event sent, and no events are being withheld."""
         if any(map(self._is_unacknowledged, self.withheld)):
             return False
         lanes = self._outbox.held_lanes
@@ -101,8 +106,8 @@ class Acknowledgements:
         )
 
     def debt(self, now_ms: int) -> SyncDebt:
-        """Returns how far the peer is behind."""
-        return debt_of(
+        """Returns the peer's sync debt."""
+        return compute_sync_debt(
             self._state.streams,
             self.acked,
             self._is_unacknowledged,
@@ -110,22 +115,22 @@ class Acknowledgements:
             now_ms,
         )
 
-    # What the peer is told.
+    # Outgoing acknowledgements.
 
     def frames(self, streams: Iterable[StreamId]) -> list[sync_pb2.Frame]:
-        """Returns frames that acknowledge how far streams are durable here, blobs included."""
+        """Builds frames that acknowledge `streams` up to the point where their events and blobs are durable."""
         return self._frames(
             self._domain,
             {
                 stream: self.pending.durable(stream, self._state.received(stream))
                 for stream in streams
-                # What is held here under a declined name is not what the peer has sent.
+                # Skip colliding domain IDs, where the local stream is not the one that the peer sent.
                 if self._scope.may_hold(stream.domain)
             },
         )
 
     def telemetry_frames(self) -> list[sync_pb2.Frame]:
-        """Like `frames`, for all telemetry. Empty while it is unknown which blobs are here."""
+        """Builds acknowledgements for all telemetry streams, or none if missing blobs are not identified yet."""
         if not self.pending.known:
             return []
         return self.frames(
@@ -135,16 +140,16 @@ class Acknowledgements:
         )
 
     def upstream_ack_frames(
-        self, domain: str, positions: Mapping[StreamId, int], below: str
+        self, domain: str, positions: Mapping[StreamId, int], child_domain: str
     ) -> list[sync_pb2.Frame]:
-        """Returns frames that tell how far streams of the subtree `below` are durable at a higher level."""
+        """Builds frames that tell a child how far the streams in its subtree are durable at the upstream `domain`."""
         table = self._state.authority
-        announced = {
+        subtree_positions = {
             stream: sequence
             for stream, sequence in positions.items()
-            if table.is_within(stream.domain, below) and self._scope.may_hold(stream.domain)
+            if table.is_within(stream.domain, child_domain) and self._scope.may_hold(stream.domain)
         }
-        return self._frames(domain, announced)
+        return self._frames(domain, subtree_positions)
 
     def _frames(self, durable_at: str, positions: Mapping[StreamId, int]) -> list[sync_pb2.Frame]:
         acks = [
@@ -159,7 +164,7 @@ class Acknowledgements:
         ]
 
     def _last_valid(self, stream: StreamId) -> int:
-        """Returns the last event that a peer must take. Peers that know a stream's limit refuse later events."""
+        """Returns the last event that the peer is expected to accept. Peers reject events beyond a stream's limit."""
         received = self._state.received(stream)
         limit = self._state.limit(stream)
         return received if limit is None else min(received, limit.last)

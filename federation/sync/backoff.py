@@ -1,4 +1,4 @@
-"""Delays between retries. The random number is passed in as an argument."""
+"""Retry backoff. The caller supplies the random number for the jitter."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """Exponential delays with jitter: each delay is between half and the whole of its step."""
+    """Exponential backoff with jitter. Each delay is between 50% and 100% of its nominal value."""
 
-    #: First delay, too short for a person to notice.
+    #: The first delay, which is short enough that users do not notice it.
     initial_ms: int = 200
-    #: Longest delay. A restored link is found within half a minute.
+    #: The maximum delay, so that a restored link is detected within 30 seconds.
     maximum_ms: int = 30_000
 
-    def delay_ms(self, attempt: int, chance: float) -> int:
-        """Returns the delay before attempt `attempt` (from 0). `chance` is a random number in [0, 1)."""
-        step = min(self.maximum_ms, self.initial_ms << min(attempt, 20))
-        return int(step * (0.5 + chance / 2))
+    def delay_ms(self, attempt: int, jitter: float) -> int:
+        """Returns the delay before the zero-based `attempt`. `jitter` is a random number in [0, 1)."""
+        nominal_ms = min(self.maximum_ms, self.initial_ms << min(attempt, 20))
+        return int(nominal_ms * (0.5 + jitter / 2))

@@ -1,7 +1,7 @@
-"""Repairs the streams of a restored parent whose children are linked only by bundles.
+"""Fork repair for a restored parent whose children sync only by bundle.
 
-The parent runs the same comparison as in a session (`federation.sync.fork_search`), and the child's bundle answers the
-queries. Where a session would tell the child to truncate a stream, the parent's next manifest does.
+The parent runs the same comparison as in a session (`federation.sync.fork_search`), but answers the queries from the
+child's bundle. If the child must truncate a stream, the parent says so in its next bundle manifest.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
 from federation.sync.fork_search import (
     ForkResult,
+    LogQuery,
     PeerPosition,
-    Reading,
     chain_hash_at,
     compare,
-    holds,
-    is_compared,
+    has_position,
     peer_position,
-    truncated_by_parent,
+    plan_parent_truncations,
+    resolves_forks,
 )
 from federation.sync.link_scope import LinkScope
-from federation.writes.receipt import beyond
+from federation.writes.receipt import trim_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.internal.v1.bundle_pb2 import RejectedVersion
 
-#: Bytes of one stream that are kept in memory for a repair. The rest is imported afterwards.
+#: Maximum bytes per stream buffered for a repair. The remaining events are imported afterwards.
 MAX_VERSION_BYTES = 8 * 1024 * 1024
 
 
 @dataclass(slots=True)
-class _Version:
-    """The child's runs of one stream that follow a position which this log holds too."""
+class _StreamVersion:
+    """The child's version of a stream: its runs after `base`, a position that both logs share."""
 
     base: PeerPosition
     runs: list[event_pb2.Run] = field(default_factory=list)
@@ -55,74 +55,79 @@ class _Version:
         run = self.runs[index]
         if point.sequence == run.seal.sequence:
             return point.chain_hash == run.seal.chain_hash
-        follows = self.runs[index - 1].seal.chain_hash if index else self.base.chain_hash
+        previous_hash = self.runs[index - 1].seal.chain_hash if index else self.base.chain_hash
         events = run.events[: point.sequence - run.first_sequence + 1]
-        return REMOVED not in events and extend_chain(follows, events) == point.chain_hash
+        return REMOVED not in events and extend_chain(previous_hash, events) == point.chain_hash
 
 
 class ChildVersions:
-    """Compares one volume of a child's bundle with this log. Call `begin`, `take` for every run, and `compare`."""
+    """Compares one volume of a child's bundle with the local log.
+
+    Call `start`, then `add_run` for every run, and finally `compare`.
+    """
 
     def __init__(self, scope: LinkScope, incarnation: int) -> None:
-        #: The versions that the child must give up. Their runs must not be imported.
+        #: The stream versions that the child must drop. Their runs must not be imported.
         self.rejected: dict[StreamId, RejectedVersion] = {}
         self._scope = scope
         self._state = scope.state
         self._incarnation = incarnation
-        #: The child's positions in this controller's streams that this log does not hold.
+        #: The child's positions in this controller's streams, where they are missing from the local log.
         self._heads: dict[StreamId, PeerPosition] = {}
-        #: None if the volume's runs do not follow anything in this log.
-        self._versions: dict[StreamId, _Version | None] = {}
+        #: The child's version of each stream, or None if the volume's runs do not connect to the local log.
+        self._versions: dict[StreamId, _StreamVersion | None] = {}
 
     def begin(
-        self, held: Iterable[sync_pb2.StreamPosition], rejected: Iterable[RejectedVersion]
-    ) -> Reading[None]:
+        self, positions: Iterable[sync_pb2.StreamPosition], rejected: Iterable[RejectedVersion]
+    ) -> LogQuery[None]:
         """Compares the positions in the manifest. `rejected` is the result of the child's previous volume."""
         state, scope = self._state, self._scope
-        earlier = {each.head.chain_hash: each.last_sequence for each in rejected}
-        for position in held:
+        rejected_ends = {version.head.chain_hash: version.last_sequence for version in rejected}
+        for position in positions:
             stream = stream_from_message(position.stream)
             head = peer_position(stream, position)
-            is_decided_here = is_compared(state, stream, scope.peer, with_parent=False)
-            if not (is_decided_here and scope.is_shared(stream.domain)) or (
-                yield from holds(state, head)
+            is_local_decision = resolves_forks(state, stream, scope.peer, with_parent=False)
+            if not (is_local_decision and scope.is_shared(stream.domain)) or (
+                yield from has_position(state, head)
             ):
                 continue
-            if head.chain_hash in earlier:
-                self._reject(head, earlier[head.chain_hash])
+            if head.chain_hash in rejected_ends:
+                self._reject(head, rejected_ends[head.chain_hash])
             elif stream.origin.controller == state.controller:
                 self._heads[stream] = head
             else:
-                # Bundles do not return an ancestor's streams. Pass on the truncations that this log has made.
-                for each in state.validity.truncations.get(stream, ()):
-                    if each.last_sequence < head.sequence <= each.dropped_sequence:
-                        self._reject(head, each.last_sequence)
+                # A child's bundles do not include an ancestor's streams, so forward the local truncations instead.
+                for truncation in state.validity.truncations.get(stream, ()):
+                    if truncation.last_sequence < head.sequence <= truncation.dropped_sequence:
+                        self._reject(head, truncation.last_sequence)
 
     def covers(self, stream: StreamId) -> bool:
         """Returns whether the child's version of a stream may contradict this log without failing the import."""
         return stream in self.rejected or self._versions.get(stream) is not None
 
-    def take(self, run: event_pb2.Run) -> Reading[None]:
+    def take(self, run: event_pb2.Run) -> LogQuery[None]:
         """Processes the next run of the volume."""
         state, stream = self._state, stream_from_message(run.stream)
         if stream not in self._heads:
             return
         if stream not in self._versions:
-            follows = yield from chain_hash_at(state, stream, run.first_sequence - 1)
+            previous_hash = yield from chain_hash_at(state, stream, run.first_sequence - 1)
             self._versions[stream] = None
-            if follows and matches_seal(follows, run):
-                self._versions[stream] = _Version(
-                    PeerPosition(stream, run.first_sequence - 1, follows)
+            if previous_hash and matches_seal(previous_hash, run):
+                self._versions[stream] = _StreamVersion(
+                    PeerPosition(stream, run.first_sequence - 1, previous_hash)
                 )
         version = self._versions[stream]
         if version is None or version.size_bytes >= MAX_VERSION_BYTES:
             return
         end = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
         # A stream can be truncated only where a run ends in this log.
-        local = state.streams.get(stream)
-        is_boundary = local is not None and local.index.end_at(end.sequence) == end.sequence
-        if is_boundary and (yield from holds(state, end)):
-            self._versions[stream] = _Version(end)
+        stream_state = state.streams.get(stream)
+        is_boundary = (
+            stream_state is not None and stream_state.index.end_at(end.sequence) == end.sequence
+        )
+        if is_boundary and (yield from has_position(state, end)):
+            self._versions[stream] = _StreamVersion(end)
         else:
             version.runs.append(run)
             version.size_bytes += run.ByteSize()
@@ -140,9 +145,9 @@ class ChildVersions:
             while True:
                 request = search.send(reply)
                 if isinstance(request, sync_pb2.FindFork):
-                    reply = _answer(versions, request)
+                    reply = _answer_find_fork(versions, request)
                 elif isinstance(request, sync_pb2.ShowRun):
-                    reply = _show(versions, request)
+                    reply = _answer_show_run(versions, request)
                 else:
                     reply = yield request
         except StopIteration as done:
@@ -153,7 +158,7 @@ class ChildVersions:
 
     @property
     def needs_full_bundle(self) -> bool:
-        """Whether the manifest shows a rollback or another version, and the volume lacks the events that prove it."""
+        """Whether the manifest indicates a rollback or fork, but the volume is missing the events that prove it."""
         return any(
             stream.origin.incarnation >= self._incarnation
             or head.sequence <= self._state.received(stream)
@@ -170,33 +175,37 @@ class ChildVersions:
         self.rejected[head.stream] = RejectedVersion(head=position, last_sequence=last)
 
 
-def _answer(versions: dict[StreamId, _Version], query: sync_pb2.FindFork) -> sync_pb2.ForkFound:
-    found = sync_pb2.ForkFound()
+def _answer_find_fork(
+    versions: dict[StreamId, _StreamVersion], query: sync_pb2.FindFork
+) -> sync_pb2.ForkFound:
+    response = sync_pb2.ForkFound()
     for entry in query.streams:
         version = versions[stream_from_message(entry.stream)]
         if entry.points:
             common = (point.sequence for point in entry.points if version.holds(point))
-            found.streams.add(stream=entry.stream, sequence=max(common, default=0))
+            response.streams.add(stream=entry.stream, sequence=max(common, default=0))
         else:
-            found.seals.append(version.runs[-1].seal)
-    return found
+            response.seals.append(version.runs[-1].seal)
+    return response
 
 
-def _show(versions: dict[StreamId, _Version], query: sync_pb2.ShowRun) -> sync_pb2.RunShown:
+def _answer_show_run(
+    versions: dict[StreamId, _StreamVersion], query: sync_pb2.ShowRun
+) -> sync_pb2.RunShown:
     version, after = versions[stream_from_message(query.after.stream)], query.after.sequence
-    return sync_pb2.RunShown(run=beyond(version.runs[version.index_of(after + 1)], after))
+    return sync_pb2.RunShown(run=trim_run(version.runs[version.index_of(after + 1)], after))
 
 
-def rejected_by_parent(
+def plan_bundle_truncations(
     state: FederationState, rejected: Iterable[RejectedVersion]
-) -> Reading[dict[StreamId, int]]:
-    """Returns the streams whose rejected version this log still holds, with the last event to keep.
+) -> LogQuery[dict[StreamId, int]]:
+    """Returns the last event to keep in each stream whose local version the parent has rejected.
 
-    Raises the errors of `truncated_by_parent`.
+    Raises the same errors as `plan_parent_truncations`.
     """
     request = sync_pb2.Truncate()
-    for each in rejected:
-        head = peer_position(stream_from_message(each.head.stream), each.head)
+    for version in rejected:
+        head = peer_position(stream_from_message(version.head.stream), version.head)
         if (yield from chain_hash_at(state, head.stream, head.sequence)) == head.chain_hash:
-            request.streams.add(stream=each.head.stream, sequence=each.last_sequence)
-    return (yield from truncated_by_parent(state, request))
+            request.streams.add(stream=version.head.stream, sequence=version.last_sequence)
+    return (yield from plan_parent_truncations(state, request))

@@ -1,7 +1,7 @@
-"""Selects the events for a bundle file, and checks the runs of a received bundle against the events held here.
+"""Selects the events to export in a bundle, and checks an imported bundle against the local log.
 
-A bundle holds the events that a session would send, selected by the same rule. So a file and a link have the same
-result. Drivers read and write the files.
+A bundle contains the same events that a sync session would send, so syncing by file and over the network give the same
+result. The driver does the file I/O.
 """
 
 from __future__ import annotations
@@ -17,17 +17,16 @@ from federation.events.identifiers import StreamId
 from federation.state.names import is_declined
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
-from federation.sync.outbox import LogReading, Outbox
-from federation.writes.receipt import Head, beyond, check_shape
-from federation.writes.run_verification import RunVerification, decoded
+from federation.sync.outbox import Outbox, ReadLog
+from federation.writes.receipt import StreamHead, trim_run, validate_run
+from federation.writes.run_verification import RunVerification, try_decode_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 
-class Selection:
-    """The events of one bundle: all events of the current log in streams selected by `is_selected`, without those the
-    peer holds.
+class BundleSelection:
+    """Selects a bundle's events: those in streams that match `is_selected` and that the peer does not have.
 
-    The caller executes readings until `next_reading` returns None. The runs come in the order of the log.
+    The caller performs the requested log reads until `next_read` returns None. Runs are produced in log order.
     """
 
     def __init__(
@@ -40,26 +39,26 @@ class Selection:
         for stream, sequence in peer_positions.items():
             self._outbox.peer_holds(stream, min(sequence, state.received(stream)))
         self._outbox.reposition()
-        #: Later commits belong to the next bundle. Otherwise the bundle of a growing log would never be complete.
+        #: Later commits go into the next bundle. Otherwise, exporting a busy log would never finish.
         self._end_offset = state.next_offset
 
-    def next_reading(self) -> LogReading | None:
-        """Returns what to read next, or None if everything was read."""
+    def next_reading(self) -> ReadLog | None:
+        """Returns the next log read to perform, or None when the selection is complete."""
         reading = self._outbox.next_reading()
         if reading is None or reading.first_offset >= self._end_offset:
             return None
         return reading
 
-    def take(self, reading: LogReading, commits: Sequence[event_pb2.Commit]) -> None:
-        """Adds the commits of a reading."""
+    def take(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> None:
+        """Adds the commits that a log read returned."""
         self._outbox.take(reading, [c for c in commits if c.offset < self._end_offset])
 
     def runs(self) -> Iterator[event_pb2.Run]:
-        """Returns the runs that are ready now."""
+        """Removes and yields the runs that are ready to be written."""
         return self._outbox.ready_runs()
 
 
-def positions(
+def stream_positions(
     state: FederationState, is_selected: Callable[[StreamId], bool]
 ) -> list[sync_pb2.StreamPosition]:
     """Returns the positions of the streams selected by `is_selected`, in a stable order."""
@@ -75,26 +74,26 @@ def positions(
 
 
 class RunStatus(enum.Enum):
-    """How a run relates to the events held here."""
+    """How a run in a bundle relates to the local log."""
 
-    #: Some of its events are new and follow those held here.
+    #: The run continues the local stream with new events.
     NEW = "NEW"
-    #: All its events are here already.
+    #: The log already has all the run's events.
     APPLIED = "ALREADY_APPLIED"
-    #: Events before it are missing.
+    #: Earlier events are missing.
     GAP = "GAP"
-    #: It has different events under the same numbers.
+    #: The log has different events under the same sequence numbers.
     ROLLBACK = "ROLLBACK"
-    #: Its seal names a known key of its origin, but the signature is invalid.
+    #: The signing key is known, but the signature is invalid.
     FORGED = "SEAL_INVALID"
-    #: Its domain has lost a name. Only the clash is recorded (see `federation.sync.name_claims`).
+    #: The run's domain lost an ID collision. Only the collision is recorded (see `federation.sync.name_claims`).
     DECLINED = "DECLINED"
     #: The peer may not send this stream.
     OUT_OF_SCOPE = "OUT_OF_SCOPE"
 
 
-class Missing(NamedTuple):
-    """Missing events that must be imported first."""
+class MissingRange(NamedTuple):
+    """A range of missing events that must be imported first."""
 
     stream: StreamId
     first_sequence: int
@@ -102,112 +101,118 @@ class Missing(NamedTuple):
 
 
 class BundleChecker:
-    """Checks the runs of one file against the events held here, before any of them is taken.
+    """Checks the runs in a bundle file against the local log before any of them is imported.
 
-    The reader of the file (`souverix.formats.bundle.reader`) has already checked that each run follows the previous one
-    of its stream. This class checks what the first run of each stream follows.
+    The bundle reader (`souverix.formats.bundle.reader`) has already verified the hash chain between runs. This class
+    verifies that the first new run of each stream connects to the local log.
     """
 
     def __init__(self, scope: LinkScope) -> None:
-        self.missing: dict[StreamId, Missing] = {}
-        #: Number of events in the runs so far that are not held here.
+        self.missing: dict[StreamId, MissingRange] = {}
+        #: Number of events checked so far that are not in the local log.
         self.new_events = 0
-        #: Number of events that are declined, and whether some show a clash that is not recorded yet.
+        #: Number of declined events, and whether any of them reveals an unrecorded ID collision.
         self.declined_events = 0
         self.shows_clash = False
         self._state = scope.state
         self._scope = scope
-        #: Positions of streams with new runs, after the runs so far.
-        self._heads: dict[StreamId, Head] = {}
-        #: Positions held here of streams with new runs: the last event and its chain hash.
-        self._held: dict[StreamId, Head] = {}
-        #: Keys as they were when their first run appeared, or None if unknown then. Seals are verified with these keys.
+        #: For each stream with new runs, the position after the last run checked.
+        self._heads: dict[StreamId, StreamHead] = {}
+        #: For each stream with new runs, the position in the local log.
+        self._held: dict[StreamId, StreamHead] = {}
+        #: Each public key as of its first use in the bundle, or None if it was unknown. Used to verify seals.
         self._keys: dict[tuple[str, str], bytes | None] = {}
 
     def classify(self, run: event_pb2.Run) -> RunStatus:
-        """Returns how the next run relates to the events held here. Raises `InvalidWrite` if the run is malformed."""
+        """Classifies the bundle's next run. Raises `InvalidWrite` if the run is malformed."""
         stream = stream_from_message(run.stream)
-        check_shape(stream, run)
+        validate_run(stream, run)
         if self._scope.is_forbidden(stream):
             return RunStatus.OUT_OF_SCOPE
         if not self._scope.may_hold(stream.domain):
             self.declined_events += len(run.events)
             self.shows_clash |= not is_declined(self._state, self._scope.link, stream.domain)
             return RunStatus.DECLINED
-        in_file = self._heads.get(stream)
-        received, chain_hash = in_file or (
+        bundle_head = self._heads.get(stream)
+        received, chain_hash = bundle_head or (
             self._state.received(stream),
             self._state.chain_hash(stream),
         )
         if run.seal.sequence <= received:
-            same = run.seal.sequence < received or run.seal.chain_hash == chain_hash
-            return RunStatus.APPLIED if same else RunStatus.ROLLBACK
+            is_same_version = run.seal.sequence < received or run.seal.chain_hash == chain_hash
+            return RunStatus.APPLIED if is_same_version else RunStatus.ROLLBACK
         if run.first_sequence > received + 1:
-            self.missing.setdefault(stream, Missing(stream, received + 1, run.first_sequence - 1))
+            self.missing.setdefault(
+                stream, MissingRange(stream, received + 1, run.first_sequence - 1)
+            )
             return RunStatus.GAP
-        if in_file is None:
-            if not matches_seal(chain_hash, beyond(run, received)):
+        if bundle_head is None:
+            if not matches_seal(chain_hash, trim_run(run, received)):
                 return RunStatus.ROLLBACK
-            self._held[stream] = Head(received, chain_hash)
+            self._held[stream] = StreamHead(received, chain_hash)
         if not self._seal_may_be_valid(stream, run.seal):
             return RunStatus.FORGED
-        self._heads[stream] = Head(run.seal.sequence, run.seal.chain_hash)
+        self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
         self.new_events += run.seal.sequence - received
         return RunStatus.NEW
 
     def _seal_may_be_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
-        """Tells whether a seal is valid or its key is still unknown."""
+        """Returns whether the seal is valid, or cannot be checked yet because its key is unknown."""
         keys, name = self._state.keys, (stream.origin.controller, seal.key_id)
         if name not in self._keys:
             self._keys[name] = keys.public_key(*name)
         return self._keys[name] is None or keys.is_seal_valid(stream, seal)
 
-    def second_pass(self) -> SecondPass:
-        """Returns what is known of the runs, for a second reading, once all were checked and none was refused."""
-        return SecondPass(self._state, dict(self._held), self._keys)
+    def second_pass(self) -> SecondPassVerifier:
+        """Returns a verifier that reuses these results for the import pass. Call it only if all runs passed."""
+        return SecondPassVerifier(self._state, dict(self._held), self._keys)
 
 
 @dataclass(slots=True)
-class SecondPass:
-    """Verifies runs that are read a second time, with exactly the same bytes.
+class SecondPassVerifier:
+    """Verifies a bundle's runs during the import pass, skipping the hashes and signatures already checked.
 
-    Their hash chains and seals are known to be valid and are not computed again.
+    The runs must be byte-for-byte identical to those that `BundleChecker` saw.
     """
 
     state: FederationState
-    #: The last event and chain hash of each stream with new runs: first of the log, then of the runs so far.
-    heads: dict[StreamId, Head]
-    #: The keys with which seals were verified.
+    #: The position of each stream with new runs. It starts at the local log's position and advances with each run.
+    heads: dict[StreamId, StreamHead]
+    #: The public keys that verified the seals in the first pass.
     proven: Mapping[tuple[str, str], bytes | None]
 
     def verify_run(self, run: event_pb2.Run) -> RunVerification | None:
-        """Returns the verification of the next run, or None if the log held a part of it at the first reading."""
+        """Returns the next run's verification, or None if the log already had part of it in the first pass."""
         stream = stream_from_message(run.stream)
         head = self.heads.get(stream)
         if head is None or run.seal.sequence <= head.received:
             return None
-        self.heads[stream] = Head(run.seal.sequence, run.seal.chain_hash)
-        received, follows = head
+        self.heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
+        received, previous_hash = head
         if run.first_sequence != received + 1:
             return None
         keys, name = self.state.keys, (stream.origin.controller, run.seal.key_id)
-        known = keys.public_key(*name)
-        proven = known is not None and self.proven.get(name) == known
+        public_key = keys.public_key(*name)
+        was_verified = public_key is not None and self.proven.get(name) == public_key
         return RunVerification(
             run,
-            follows,
+            previous_hash,
             is_chain_valid=True,
-            is_seal_valid=proven or keys.is_seal_valid(stream, run.seal),
-            writes=decoded(stream, run, run.events[:], self.state.decoder),
+            is_seal_valid=was_verified or keys.is_seal_valid(stream, run.seal),
+            writes=try_decode_run(stream, run, run.events[:], self.state.decoder),
             is_whole=not has_removed_events(run),
         )
 
 
-def held_positions(
+def clamp_peer_positions(
     positions: Iterable[sync_pb2.StreamPosition], state: FederationState
 ) -> dict[StreamId, int]:
-    """Returns the positions that a peer claims to hold, as far as the events are held here, and with the same chain
-    hash. Raises `InvalidWrite` for a malformed name.
+    """Returns a peer's claimed positions, clamped to the local log.
+
+    A position is omitted if it is at the end of the local stream but has a different chain hash.
+
+    Raises:
+        InvalidWrite: If a stream ID is malformed.
     """
     result = {}
     for position in positions:

@@ -1,11 +1,11 @@
-"""How much a child domain may send to its parent.
+"""Rate limits on the data that a child domain sends to its parent.
 
-The parent declares the limits in its own domain (`DomainSpec.child_limits`), which the child cannot write. Each limit
-is a leaky bucket: what arrives fills it, and it empties evenly, by the whole limit in a day. So a child may catch up
-after an outage, and one that sends too much is slowed down to its limit, but never silent for the rest of the day.
+The parent declares the limits in its own domain (`DomainSpec.child_limits`), where the child cannot write. Each limit
+is a leaky bucket that drains at a constant rate of one full limit per day. A child can therefore burst to catch up
+after an outage. A child that sends too much is throttled to its limit, rather than blocked for the rest of the day.
 
-Control and audit events have the same limits as state and telemetry events, but for themselves. So no flood of reports
-holds back a command's result, and a flood of commands is limited, too.
+Control and audit events have the same limits as state and telemetry events, but use separate buckets. A flood of
+reports therefore cannot delay a command result, and a flood of commands is still limited.
 """
 
 from __future__ import annotations
@@ -21,118 +21,121 @@ from souverix.v1 import child_limit_pb2
 
 DAY_MS = 86_400_000
 
-#: What waits continues when this share of its limit is free again. At the limit, that takes an hour: short enough for
-#: those who watch the child, and long enough to send more than a few events at once.
-FREE_SHARE = 1 / 24
+#: Throttled data resumes when this fraction of its limit is free. From a full bucket that takes an hour, which keeps
+#: the child's status reasonably fresh and allows more than a few events per burst.
+RESUME_FRACTION = 1 / 24
 
 
-class Limited(enum.IntEnum):
-    """Data that is limited separately. Numbers are those of the protocol (`LimitedData`)."""
+class DataCategory(enum.IntEnum):
+    """A category of data with its own rate limit. The values match `LimitedData` in the protocol."""
 
     RECORDS = 1
     REPORTS = 2
     BLOBS = 3
 
 
-LANES: Final[Mapping[Limited, frozenset[Lane]]] = {
-    Limited.RECORDS: frozenset({Lane.CONTROL, Lane.AUDIT}),
-    Limited.REPORTS: frozenset({Lane.STATE, Lane.TELEMETRY}),
-    Limited.BLOBS: frozenset(),
+LANES_BY_CATEGORY: Final[Mapping[DataCategory, frozenset[Lane]]] = {
+    DataCategory.RECORDS: frozenset({Lane.CONTROL, Lane.AUDIT}),
+    DataCategory.REPORTS: frozenset({Lane.STATE, Lane.TELEMETRY}),
+    DataCategory.BLOBS: frozenset(),
 }
-DATA_OF: Final = {lane: data for data, lanes in LANES.items() for lane in lanes}
+CATEGORY_BY_LANE: Final = {
+    lane: data for data, lanes in LANES_BY_CATEGORY.items() for lane in lanes
+}
 
 _DESCRIPTIONS: Final = {
-    Limited.RECORDS: "control and audit",
-    Limited.REPORTS: "state and telemetry",
-    Limited.BLOBS: "blobs",
+    DataCategory.RECORDS: "control and audit",
+    DataCategory.REPORTS: "state and telemetry",
+    DataCategory.BLOBS: "blobs",
 }
 
 
-class Measure(NamedTuple):
-    """What one limit counts."""
+class LimitMeasure(NamedTuple):
+    """The quantity that a limit applies to: the bytes or the events of one data category."""
 
-    data: Limited
+    data: DataCategory
     in_bytes: bool
 
 
-class Use(NamedTuple):
-    """How much of one limit is used. It can be more than the limit, by what was on its way."""
+class LimitUsage(NamedTuple):
+    """The current usage of one limit. Data that was already in flight can push it above the limit."""
 
-    measure: Measure
+    measure: LimitMeasure
     used: float
     limit: int
 
 
-class Wait(NamedTuple):
-    """Data that waits, because a limit is used up."""
+class ChildThrottle(NamedTuple):
+    """A data category that is paused because it has reached its limit."""
 
-    data: Limited
-    #: When it continues, in monotonic time.
+    data: DataCategory
+    #: The monotonic time at which sending may resume.
     until_ms: int
     reason: str
 
 
-def limit_of(state: FederationState, parent: str, child: str) -> child_limit_pb2.ChildLimit:
-    """Returns the limit that the domain `parent` declares for its child. It is empty if there is none."""
+def read_child_limit(state: FederationState, parent: str, child: str) -> child_limit_pb2.ChildLimit:
+    """Returns the limits that the domain `parent` sets for `child`, or an empty message if there are none."""
     spec = state.winner(Key(parent, f"domains/{parent}", DOMAIN_SPEC))
-    declared = {each.domain: each for each in spec.body().child_limits} if spec is not None else {}
-    return declared.get(child) or declared.get("") or child_limit_pb2.ChildLimit()
+    limits_by_domain = (
+        {limit.domain: limit for limit in spec.body().child_limits} if spec is not None else {}
+    )
+    return limits_by_domain.get(child) or limits_by_domain.get("") or child_limit_pb2.ChildLimit()
 
 
 class ChildBudget:
-    """What one child may still send. All its sessions share it. `now_ms` is monotonic time.
+    """The rate limiter for one child, shared by all its sessions. `now_ms` is monotonic time.
 
-    `limit` returns the declared limit, which may change at any time. `used` is what an earlier process counted.
+    `limit` returns the configured limits, which may change at any time. `used` is the usage carried over from a
+    previous process.
     """
 
     def __init__(
         self,
         limit: Callable[[], child_limit_pb2.ChildLimit],
-        used: Mapping[Measure, float],
+        used: Mapping[LimitMeasure, float],
         now_ms: int,
     ) -> None:
         self._limit = limit
         self._used = dict(used)
         self._emptied_ms = now_ms
-        self._waiting: set[Limited] = set()
+        self._waiting: set[DataCategory] = set()
 
-    def take(self, data: Limited, events: int, size_bytes: int) -> None:
-        """Counts what has arrived."""
+    def take(self, data: DataCategory, events: int, size_bytes: int) -> None:
+        """Charges received data against the limits."""
         for in_bytes, amount in ((False, events), (True, size_bytes)):
-            measure = Measure(data, in_bytes)
+            measure = LimitMeasure(data, in_bytes)
             self._used[measure] = self._used.get(measure, 0.0) + amount
 
-    def uses(self, now_ms: int) -> list[Use]:
-        """Returns how much of each limit is used."""
+    def uses(self, now_ms: int) -> list[LimitUsage]:
+        """Drains the buckets up to `now_ms`, and returns the usage of each limit."""
         elapsed_ms = max(0, now_ms - self._emptied_ms)
         self._emptied_ms = now_ms
-        uses = []
+        usages = []
         for measure, limit in self._limits().items():
             used = max(0.0, self._used.get(measure, 0.0) - limit * elapsed_ms / DAY_MS)
-            uses.append(Use(measure, used, limit))
-        self._used = {use.measure: use.used for use in uses}
-        return uses
+            usages.append(LimitUsage(measure, used, limit))
+        self._used = {usage.measure: usage.used for usage in usages}
+        return usages
 
-    def waits(self, now_ms: int) -> list[Wait]:
-        """Returns what the child must keep for now."""
-        waits: dict[Limited, Wait] = {}
+    def waits(self, now_ms: int) -> list[ChildThrottle]:
+        """Returns the data categories that the child must currently stop sending."""
+        throttles: dict[DataCategory, ChildThrottle] = {}
         for (data, in_bytes), used, limit in self.uses(now_ms):
-            excess = used - limit * (1 - FREE_SHARE)
+            excess = used - limit * (1 - RESUME_FRACTION)
             if used >= limit or (data in self._waiting and excess > 0):
                 until_ms = now_ms + int(excess / limit * DAY_MS) + 1
-                if data not in waits or until_ms > waits[data].until_ms:
+                if data not in throttles or until_ms > throttles[data].until_ms:
                     unit = "bytes" if in_bytes else "events"
-                    reason = (
-                        f"the limit of {limit} {unit} a day for {_DESCRIPTIONS[data]} is used up"
-                    )
-                    waits[data] = Wait(data, until_ms, reason)
-        self._waiting = set(waits)
-        return list(waits.values())
+                    reason = f"daily limit of {limit} {unit} reached for {_DESCRIPTIONS[data]}"
+                    throttles[data] = ChildThrottle(data, until_ms, reason)
+        self._waiting = set(throttles)
+        return list(throttles.values())
 
-    def _limits(self) -> dict[Measure, int]:
+    def _limits(self) -> dict[LimitMeasure, int]:
         limit = self._limit()
-        limits = {Measure(Limited.BLOBS, in_bytes=True): limit.blob_bytes_per_day}
-        for data in (Limited.RECORDS, Limited.REPORTS):
-            limits[Measure(data, in_bytes=False)] = limit.events_per_day
-            limits[Measure(data, in_bytes=True)] = limit.event_bytes_per_day
+        limits = {LimitMeasure(DataCategory.BLOBS, in_bytes=True): limit.blob_bytes_per_day}
+        for data in (DataCategory.RECORDS, DataCategory.REPORTS):
+            limits[LimitMeasure(data, in_bytes=False)] = limit.events_per_day
+            limits[LimitMeasure(data, in_bytes=True)] = limit.event_bytes_per_day
         return {measure: maximum for measure, maximum in limits.items() if maximum}

@@ -1,7 +1,8 @@
-"""Compares what two sides hold at the start of a session: digests per domain, then positions per stream.
+"""Compares two logs at the start of a session: first a digest per domain, then a position per stream.
 
-Digests come first. If two controllers with ten thousand streams are in sync, they exchange only one digest per domain.
-Audit streams travel in one direction only. They are therefore not part of the digests and always part of the positions.
+Positions are exchanged only for domains whose digests differ, so controllers that are in sync exchange little data even
+with 10,000 streams. Audit streams are mostly replicated upstream only, so they are excluded from the digests and their
+positions are always sent.
 """
 
 from __future__ import annotations
@@ -21,19 +22,19 @@ T = TypeVar("T")
 POSITIONS_PER_FRAME = 1000
 
 
-class Comparison:
-    """The comparison of one session, from this side's point of view."""
+class LogComparison:
+    """The local side of one session's log comparison."""
 
     def __init__(self, state: FederationState, is_shared: Callable[[str], bool]) -> None:
         self._state = state
         self._is_shared = is_shared
         self._digests: dict[str, bytes] = {}
-        #: The positions behind the digests. The log may grow before the peer's digests arrive.
+        #: The positions from which the digests were computed. The log may grow before the peer's digests arrive.
         self._positions: dict[StreamId, int] = {}
         self._equal: set[str] = set()
 
     def digests(self) -> list[sync_pb2.HaveDigests]:
-        """Returns this side's digests, in pages. Call it once."""
+        """Computes the local digests and returns them in pages. Must be called only once."""
         by_domain: dict[str, list[StreamId]] = {}
         for stream in self._state.streams:
             if stream.lane is not Lane.AUDIT and self._is_shared(stream.domain):
@@ -53,24 +54,24 @@ class Comparison:
             sync_pb2.DomainDigest(domain=domain, digest=digest)
             for domain, digest in sorted(self._digests.items())
         ]
-        pages = _pages(entries)
+        pages = _paginate(entries)
         return [sync_pb2.HaveDigests(digests=page, last=page is pages[-1]) for page in pages]
 
-    def take_digests(self, have: sync_pb2.HaveDigests) -> bool:
+    def take_digests(self, page: sync_pb2.HaveDigests) -> bool:
         """Adds a page of the peer's digests. Returns True after the last page."""
         self._equal.update(
             entry.domain
-            for entry in have.digests
+            for entry in page.digests
             if self._digests.get(entry.domain) == entry.digest
         )
-        return have.last
+        return page.last
 
     def equal_positions(self) -> Mapping[StreamId, int]:
-        """Returns the positions that both sides hold, according to equal digests."""
+        """Returns the stream positions in the domains whose digests match on both sides."""
         return {s: n for s, n in self._positions.items() if s.domain in self._equal}
 
     def positions(self) -> list[sync_pb2.HavePositions]:
-        """Returns this side's positions of the domains whose digests differ, in pages."""
+        """Returns pages of local positions, for audit streams and for the domains whose digests differ."""
         entries = [
             sync_pb2.StreamPosition(
                 stream=stream_to_message(stream),
@@ -82,12 +83,12 @@ class Comparison:
             if self._is_shared(stream.domain)
             and (stream.lane is Lane.AUDIT or stream.domain not in self._equal)
         ]
-        pages = _pages(entries)
+        pages = _paginate(entries)
         return [sync_pb2.HavePositions(positions=page, last=page is pages[-1]) for page in pages]
 
 
-def _pages(entries: Sequence[T]) -> list[Sequence[T]]:
-    """Splits entries into pages. There is always at least one page, because the last one is marked."""
+def _paginate(entries: Sequence[T]) -> list[Sequence[T]]:
+    """Splits entries into pages. Always returns at least one page, to carry the `last` flag."""
     return [
         entries[i : i + POSITIONS_PER_FRAME] for i in range(0, len(entries), POSITIONS_PER_FRAME)
     ] or [[]]

@@ -1,16 +1,16 @@
-"""Flow control of one session: the credit granted by each side, in bytes of runs."""
+"""Credit-based flow control for a sync session, measured in bytes of events."""
 
 from __future__ import annotations
 
 from federation.errors import PeerError
 from federation.sync.handshake import CREDIT_BYTES
 
-#: Largest credit that is used, whatever the peer grants. Unacknowledged events wait in this process's memory.
+#: Upper limit on the credit accepted from a peer, because unacknowledged events occupy local memory.
 MAX_CREDIT_BYTES = 8 * CREDIT_BYTES
 
 
-class Credit:
-    """The credit of both directions of one session."""
+class FlowControl:
+    """The send and receive credit of one session."""
 
     def __init__(self) -> None:
         self._left = 0
@@ -21,20 +21,20 @@ class Credit:
 
     @property
     def may_send(self) -> bool:
-        """Tells whether a frame may be sent. The last frame may exceed the credit by its own size."""
+        """Whether another frame may be sent. The last frame may overdraw the credit."""
         return self._left > 0
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes from the peer that are not durable here yet."""
+        """Bytes received from the peer that are not durable yet."""
         return CREDIT_BYTES - self._granted
 
     def opened(self, size: int) -> None:
-        """Records the peer's first grant, from its hello."""
+        """Sets the initial send credit from the peer's hello."""
         self._left = min(MAX_CREDIT_BYTES, size)
 
     def sent(self, size: int) -> None:
-        """Records that a frame with `size` bytes of events is sent."""
+        """Deducts a sent frame's `size` bytes of events from the send credit."""
         self._left -= size
         self.in_flight_bytes += size
 
@@ -44,11 +44,11 @@ class Credit:
         self.in_flight_bytes = max(0, self.in_flight_bytes - size)
 
     def received(self, size: int) -> None:
-        """Records a frame with `size` bytes of events. Raises `PeerError` if the peer had no credit for it."""
+        """Deducts `size` received bytes from the peer's credit. Raises `PeerError` if it had none left."""
         if self._granted <= 0:
             raise PeerError("the peer exceeded its flow-control credit")
         self._granted -= size
 
     def granted(self, size: int) -> None:
-        """Records that `size` bytes are durable here and their credit is returned."""
+        """Returns credit to the peer for `size` bytes that are now durable."""
         self._granted += size

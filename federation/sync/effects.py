@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from federation.events.identifiers import StreamId
 from federation.sync.fork_search import PeerPosition
-from federation.sync.outbox import LogReading
+from federation.sync.outbox import ReadLog
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send a frame (`Transport.put`). Others may overtake the frames of a backlog."""
+    """Send a frame with `Transport.put`. Backlog frames have lower priority."""
 
     frame: sync_pb2.Frame
     is_backlog: bool = False
@@ -21,7 +21,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Ingest:
-    """Propose runs to the log, then call `Session.ingested`."""
+    """Propose the runs to the log, then call `SyncSession.on_ingested`."""
 
     runs: Sequence[event_pb2.Run]
     size: int
@@ -29,14 +29,14 @@ class Ingest:
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """Compare the peer's positions (`fork_search.compare`), then call `Session.compared` if no repair is needed."""
+    """Run `fork_search.compare` on the peer's positions, then call `SyncSession.on_compared` if nothing forked."""
 
     positions: Sequence[PeerPosition]
 
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """Events are now known to be durable at a domain."""
+    """Reports that the streams are durable at `domain` up to `positions`."""
 
     domain: str
     positions: Mapping[StreamId, int]
@@ -44,28 +44,28 @@ class Acknowledged:
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """A frame for the driver: forwarded requests, chunks, or the search for a fork."""
+    """Handle a frame that the session does not interpret, such as a forwarded request, chunk or fork query."""
 
     frame: sync_pb2.Frame
 
 
 @dataclass(frozen=True, slots=True)
 class Live:
-    """Both sides know what the other one holds. Events flow from now on."""
+    """Reports that the logs have been compared and event streaming has started."""
 
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """End the session."""
+    """Close the session."""
 
     reason: int
     message: str
     retry_after_ms: int = 0
 
 
-Effect = Send | LogReading | Ingest | Compare | Acknowledged | Deliver | Live | Close
+Effect = Send | ReadLog | Ingest | Compare | Acknowledged | Deliver | Live | Close
 
 
-def sends(frames: Iterable[sync_pb2.Frame]) -> list[Effect]:
-    """Returns the effects that send some frames."""
+def send_effects(frames: Iterable[sync_pb2.Frame]) -> list[Effect]:
+    """Wraps each frame in a `Send` effect."""
     return [Send(frame) for frame in frames]

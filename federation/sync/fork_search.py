@@ -1,8 +1,30 @@
-"""Checks whether two controllers hold the same version of a stream, and finds the last common event.
+"""Fork repair: detects that two logs have different versions of a stream, and decides which version survives.
 
-A search is a generator and does no I/O. It yields the offset of a commit that it needs, or a query to the peer. The
-caller sends back the commit (as `Truncations.filter_commit` returns it) or the answer. At the end the search returns
-its result.
+A stream forks when its writer's log is rolled back and the writer reuses sequence numbers.
+
+Invariant: after a repair, both logs have the same version of the stream, and the writer has reappended its dropped
+events under a new incarnation. A repair loses events only if the writer no longer has them (see
+`federation.state.dropped_events`).
+
+For example, a zone syncs events 1 to 4, is rolled back to event 2, and writes two new events while offline:
+
+    parent                   1  2  3   4
+    zone                     1  2  3'  4'
+    zone, after the repair   1  2  3   4     plus 3' and 4' in a new stream
+
+1. On reconnecting, the zone finds that the parent's chain hash at event 4 differs from its own. It starts a new
+   incarnation, so that it stops extending the forked stream.
+2. The zone probes the parent with chain hashes until it finds the last common event, 2.
+3. It stores the start of the parent's version, truncates the stream after event 2 (`federation.rules.truncation`) and
+   rebuilds its state.
+4. It reappends 3' and 4' with their original timestamps (`federation.writes.repair`). They are concurrent with 3 and 4,
+   so writes to the same key become ordinary conflicts.
+
+Raft repairs a follower's log in a similar way (Ongaro and Ousterhout, 2014, §5.3), but discards the conflicting
+entries. Reappending them, and the rules in `compare` for choosing a version, are specific to Souverix.
+
+The searches are generators that do no I/O. They yield a commit offset to read or a query for the peer, and the caller
+sends back the commit (filtered by `Truncations.filter_commit`) or the response.
 """
 
 from __future__ import annotations
@@ -19,53 +41,52 @@ from federation.rules.bounds import StreamLimit
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.stream_index import StreamIndex
 from federation.state.state import FederationState
-from federation.writes.receipt import beyond, check_shape
+from federation.writes.receipt import trim_run, validate_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 T = TypeVar("T")
 
-#: A search that only reads commits.
-Reading = Generator[int, event_pb2.Commit, T]
+#: A generator that yields log offsets and is sent the commits at those offsets.
+LogQuery = Generator[int, event_pb2.Commit, T]
 
-#: A search that also asks the peer. It can also yield runs to keep (`repair.adopt`) and is sent the offset of the
-#: commit for each.
-Searching = Generator[
+#: A generator that can also yield queries for the peer, and runs to store with `repair.adopt`. For a run, it is sent
+#: the offset of the commit that stored it.
+PeerQuery = Generator[
     int | sync_pb2.FindFork | sync_pb2.ShowRun | event_pb2.Run,
     event_pb2.Commit | sync_pb2.ForkFound | sync_pb2.RunShown | int,
     T,
 ]
 
-#: Limits of one query: streams, and points per stream. With these limits, five queries are enough for a million
-#: commits.
+#: Maximum streams per query, and probe points per stream. Five queries can search a million commits.
 STREAMS_PER_QUERY = 64
 POINTS_PER_QUERY = 16
 
 
 class PeerPosition(NamedTuple):
-    """The position of a stream at a peer: last event, the chain hash after it, and its timestamp."""
+    """A peer's position in a stream: the last event's sequence number, chain hash and timestamp."""
 
     stream: StreamId
     sequence: int
-    #: Empty if events were removed there, so that the peer does not know it any more.
+    #: Empty if compaction prevents the peer from computing the hash.
     chain_hash: bytes
     stamp: int = 0
 
 
 def peer_position(stream: StreamId, position: sync_pb2.StreamPosition) -> PeerPosition:
-    """Returns the position that a peer named."""
+    """Converts a `StreamPosition` message from the peer."""
     return PeerPosition(stream, position.sequence, position.chain_hash, position.stamp)
 
 
 @dataclass(slots=True)
 class ForkResult:
-    """The result of a comparison."""
+    """The repairs that a comparison found to be necessary."""
 
-    #: Highest incarnation of this controller that the peer knows better than this log does, if it is the current or a
-    #: later one; otherwise 0.
+    #: Nonzero if the peer has events from this controller's current or a later incarnation that are missing locally,
+    #: which proves a rollback. The value is the highest such incarnation.
     forgotten_incarnation: int = 0
-    #: Streams that this side must truncate, with the last event to keep. The peer's version is the valid one.
+    #: Streams to truncate locally in favour of the peer's version, with the last event to keep.
     here: dict[StreamId, int] = field(default_factory=dict)
-    #: Offset of the first commit that already holds that version; None if it is still to come.
+    #: Offset of the first commit that contains part of the peer's version, or None if none is stored yet.
     adopted_offset: int | None = None
     #: Streams that the peer must truncate, with the last event to keep.
     there: dict[StreamId, int] = field(default_factory=dict)
@@ -74,24 +95,30 @@ class ForkResult:
 
 
 @dataclass(slots=True)
-class _Bracket:
-    """The range of runs in which a stream forks. `common` is the last run known to be common, or -1."""
+class _SearchRange:
+    """The range of run indexes that contains a fork.
+
+    `common` is the last run known to match the peer, or -1. `divergent` is the first run known not to match, or the
+    number of runs.
+    """
 
     stream: StreamId
     common: int
     other: int
 
     def points(self) -> list[int]:
-        """Returns the runs to ask about: evenly spread, including the last one before `other`."""
-        between = self.other - self.common - 1
-        count = min(between, POINTS_PER_QUERY)
-        return [self.common + between * n // count for n in range(1, count + 1)]
+        """Returns evenly spaced run indexes to probe, ending with the last run in the range."""
+        unknown_count = self.other - self.common - 1
+        count = min(unknown_count, POINTS_PER_QUERY)
+        return [self.common + unknown_count * n // count for n in range(1, count + 1)]
 
 
-def chain_hash_at(state: FederationState, stream: StreamId, sequence: int) -> Reading[bytes | None]:
-    """Returns the chain hash of a stream after an event.
+def chain_hash_at(
+    state: FederationState, stream: StreamId, sequence: int
+) -> LogQuery[bytes | None]:
+    """Returns a stream's chain hash after event `sequence`.
 
-    Returns None if the event is not held, or if it cannot be computed because events were removed.
+    Returns None if the event is not in the log, or if compaction makes the hash impossible to compute.
     """
     if sequence == 0:
         return chain_start(stream)
@@ -100,83 +127,92 @@ def chain_hash_at(state: FederationState, stream: StreamId, sequence: int) -> Re
         return None
     if sequence == stream_state.received:
         return stream_state.chain_hash
-    run = yield from run_with(stream_state.index, stream, sequence)
+    run = yield from read_run(stream_state.index, stream, sequence)
     if run.seal.sequence == sequence:
         return run.seal.chain_hash
     events = run.events[: sequence - run.first_sequence + 1]
     if REMOVED in events:
         return None
-    follows = yield from chain_hash_at(state, stream, run.first_sequence - 1)
-    return follows and extend_chain(follows, events)
+    previous_hash = yield from chain_hash_at(state, stream, run.first_sequence - 1)
+    return previous_hash and extend_chain(previous_hash, events)
 
 
-def holds(state: FederationState, position: PeerPosition) -> Reading[bool]:
-    """Tells whether the log holds the same version of a stream as a peer, up to the peer's position.
+def has_position(state: FederationState, position: PeerPosition) -> LogQuery[bool]:
+    """Returns whether the local log matches the peer's version of a stream up to `position`.
 
-    If events were removed, so that one side does not know the chain hash, the timestamps decide: what a controller
-    writes after its log was set back is later than anything that it wrote before under the same numbers.
+    If compaction has made either chain hash unavailable, timestamps are compared instead. Events written after a
+    rollback are newer than the events that previously had the same sequence numbers.
     """
-    stream, sequence, theirs, stamp = position
-    ours = yield from chain_hash_at(state, stream, sequence)
-    if ours is not None and theirs:
-        return ours == theirs
+    stream, sequence, peer_hash, stamp = position
+    local_hash = yield from chain_hash_at(state, stream, sequence)
+    if local_hash is not None and peer_hash:
+        return local_hash == peer_hash
     stream_state = state.streams.get(stream)
     if stream_state is None or sequence > stream_state.received:
         return False
     return stamp <= stream_state.index.made_by(stream_state.index.run_of(sequence))
 
 
-def answer(state: FederationState, query: sync_pb2.FindFork) -> Reading[sync_pb2.ForkFound]:
-    """Answers a peer's query: for each stream the last of its points that is common, or the last seal if it asks for
-    proof. Raises `InvalidWrite` and `PeerError`.
+def answer_find_fork(
+    state: FederationState, query: sync_pb2.FindFork
+) -> LogQuery[sync_pb2.ForkFound]:
+    """Answers a peer's fork query with the last matching probe point of each stream.
+
+    A stream without probe points is a request for proof, and is answered with the stream's latest seal.
+
+    Raises:
+        InvalidWrite: If a stream ID is malformed.
+        PeerError: If the query is too large.
     """
     if len(query.streams) > STREAMS_PER_QUERY:
-        raise PeerError(f"more than {STREAMS_PER_QUERY} streams in one query")
-    found = sync_pb2.ForkFound()
+        raise PeerError(f"fork query has too many streams (limit {STREAMS_PER_QUERY})")
+    response = sync_pb2.ForkFound()
     for entry in query.streams:
         if len(entry.points) > POINTS_PER_QUERY:
-            raise PeerError(f"more than {POINTS_PER_QUERY} points of a stream in one query")
+            raise PeerError(
+                f"fork query has too many points for one stream (limit {POINTS_PER_QUERY})"
+            )
         stream = stream_from_message(entry.stream)
         if entry.points:
             points = [peer_position(stream, point) for point in entry.points]
-            last = yield from last_in_common(state, points)
-            found.streams.add(stream=entry.stream, sequence=last)
+            last = yield from find_last_common(state, points)
+            response.streams.add(stream=entry.stream, sequence=last)
         else:
-            found.seals.append((yield from _last_seal(state, stream)))
-    return found
+            response.seals.append((yield from _last_seal(state, stream)))
+    return response
 
 
-def show(state: FederationState, query: sync_pb2.ShowRun) -> Reading[sync_pb2.RunShown]:
-    """Returns the run after an event. Raises `InvalidWrite`."""
+def answer_show_run(state: FederationState, query: sync_pb2.ShowRun) -> LogQuery[sync_pb2.RunShown]:
+    """Answers a peer's request for the run after an event. Raises `InvalidWrite` if the stream ID is malformed."""
     stream, after = stream_from_message(query.after.stream), query.after.sequence
     if after >= state.received(stream):
         return sync_pb2.RunShown()
-    run = yield from run_with(state.streams[stream].index, stream, after + 1)
-    return sync_pb2.RunShown(run=beyond(run, after))
+    run = yield from read_run(state.streams[stream].index, stream, after + 1)
+    return sync_pb2.RunShown(run=trim_run(run, after))
 
 
-def last_in_common(state: FederationState, points: Sequence[PeerPosition]) -> Reading[int]:
-    """Returns the number of the last of some points of a stream, in order, that the log holds too, or 0."""
+def find_last_common(state: FederationState, points: Sequence[PeerPosition]) -> LogQuery[int]:
+    """Binary-searches the sorted `points`, and returns the last sequence number that matches the log, or 0."""
     low, high = 0, len(points)
     while low < high:
         middle = (low + high) // 2
-        if (yield from holds(state, points[middle])):
+        if (yield from has_position(state, points[middle])):
             low = middle + 1
         else:
             high = middle
     return points[low - 1].sequence if low else 0
 
 
-def _last_seal(state: FederationState, stream: StreamId) -> Reading[event_pb2.Seal]:
+def _last_seal(state: FederationState, stream: StreamId) -> LogQuery[event_pb2.Seal]:
     stream_state = state.streams.get(stream)
     if stream_state is None or not stream_state.received:
         return event_pb2.Seal()
-    run = yield from run_with(stream_state.index, stream, stream_state.received)
+    run = yield from read_run(stream_state.index, stream, stream_state.received)
     return run.seal
 
 
-def run_with(index: StreamIndex, stream: StreamId, sequence: int) -> Reading[event_pb2.Run]:
-    """Returns the run that holds an event. If events were removed, it may be in a later commit than the index says."""
+def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Run]:
+    """Reads the run that contains an event. Compaction may have moved it to a later commit than the indexed one."""
     offset = index.offset_holding(sequence)
     while True:
         commit = yield offset
@@ -189,21 +225,33 @@ def run_with(index: StreamIndex, stream: StreamId, sequence: int) -> Reading[eve
         offset += 1
 
 
-def is_compared(state: FederationState, stream: StreamId, peer: str, *, with_parent: bool) -> bool:
-    """Tells whether this side of a link decides which version of a stream is valid if the two sides differ.
+def resolves_forks(
+    state: FederationState, stream: StreamId, peer: str, *, with_parent: bool
+) -> bool:
+    """Returns whether this side of the link is responsible for resolving a fork in `stream`.
 
-    Each side decides on its own streams. For all others, the child decides on those written below it, and the parent
-    decides on the rest.
+    Each side resolves forks in its own streams. Of the others, the child resolves those written in its subtree, and the
+    parent resolves the rest.
+
+    Args:
+        state: The local state.
+        stream: The stream whose positions differ.
+        peer: The peer's controller ID.
+        with_parent: True if the peer is the parent, and false if it is a child.
     """
     writer = stream.origin.controller
     if writer == state.controller:
         return True
     if writer == peer or state.limit(stream) is not None:
         return False
-    served = state.keys.domains_of(writer)
-    child = state.keys.domains_of(state.controller if with_parent else peer)
-    is_below = any(state.authority.is_within(domain, above) for domain in served for above in child)
-    return bool(served) and is_below == with_parent
+    writer_domains = state.keys.domains_of(writer)
+    child_domains = state.keys.domains_of(state.controller if with_parent else peer)
+    is_in_child_subtree = any(
+        state.authority.is_within(domain, child_domain)
+        for domain in writer_domains
+        for child_domain in child_domains
+    )
+    return bool(writer_domains) and is_in_child_subtree == with_parent
 
 
 def deciding_revocation(state: FederationState, stream: StreamId, peer: str) -> StreamLimit | None:
@@ -220,89 +268,101 @@ def compare(
     positions: Iterable[PeerPosition],
     *,
     with_parent: bool,
-) -> Searching[ForkResult]:
-    """Compares the peer's positions for the streams on which this side (`is_compared`) or a revocation decides.
+) -> PeerQuery[ForkResult]:
+    """Finds the forks between the local log and a peer's, and decides which side must truncate.
 
-    A parent's version is valid. A child's version is adopted once, because it may be the only copy of events that were
-    lost here. If another version follows, this controller's own events in it are appended again. A child must prove
-    with a seal who wrote its events. A replaced key may be stolen, so its seal only lets a child add events up to the
-    rotation, never replace any. Raises `PeerError`.
+    A parent's version always wins. A child's version is adopted once, because it may be the only copy of events that
+    were lost locally. If it is replaced later, this controller reappends the events in it that it wrote. A child must
+    prove authorship with a seal. A replaced key may have been stolen, so its seal only allows a child to add events
+    from before the rotation, and never to replace events.
 
-    A repair ends, whichever peer is faster. A log gives up a version only once it holds the first events of the other
-    one, so that the old version cannot return from a third peer. It changes to the version of each child at most once,
-    and in between to the parent's.
+    Repair terminates regardless of the order in which peers connect. A log drops a version only after storing the first
+    events of the replacement, so a third peer cannot bring the old version back. The log adopts each child's version at
+    most once, and otherwise only the parent's.
+
+    Args:
+        state: The local state.
+        incarnation: This controller's current incarnation.
+        peer: The peer's controller ID.
+        positions: The peer's positions in streams that this side (`resolves_forks`) or a revocation resolves.
+        with_parent: True if the peer is the parent, and false if it is a child.
+
+    Raises:
+        PeerError: If the peer sends an invalid response or cannot prove its events.
     """
     result = ForkResult()
     diverged = []
     revoked: dict[PeerPosition, StreamLimit] = {}
     for position in positions:
-        if (yield from holds(state, position)):
+        if (yield from has_position(state, position)):
             continue
         if (limit := deciding_revocation(state, position.stream, peer)) is not None:
             revoked[position] = limit
         else:
             diverged.append(position)
-    #: The child's positions that a replaced key has sealed, with that key.
+    #: The child's positions that are signed with a replaced key, and the ID of that key.
     old_keys: dict[PeerPosition, str] = {}
     if not with_parent:
-        proven = yield from _proven(state, diverged)
-        diverged = list(proven)
+        verified_keys = yield from _verify_positions(state, diverged)
+        diverged = list(verified_keys)
         old_keys = {
             position: key_id
-            for position, key_id in proven.items()
+            for position, key_id in verified_keys.items()
             if state.keys.is_replaced(position.stream, key_id, state.authority)
         }
     result.forgotten_incarnation = max(
         (
-            each.stream.origin.incarnation
-            for each in diverged
-            if each.stream.origin.controller == state.controller
-            and each.stream.origin.incarnation >= incarnation
-            and each not in old_keys
+            position.stream.origin.incarnation
+            for position in diverged
+            if position.stream.origin.controller == state.controller
+            and position.stream.origin.incarnation >= incarnation
+            and position not in old_keys
         ),
         default=0,
     )
     if result.forgotten_incarnation:
         return result
-    # The log may grow during the search.
-    received = {each.stream: state.received(each.stream) for each in diverged}
-    forks = yield from _find_forks(state, [stream for stream, last in received.items() if last])
+    # Snapshot the local positions, because the log may grow during the search.
+    received = {position.stream: state.received(position.stream) for position in diverged}
+    forks = yield from _find_forks(
+        state, [stream for stream, last_sequence in received.items() if last_sequence]
+    )
     truncations = state.validity.truncations
-    versions = []
+    to_adopt = []
     for position in diverged:
-        if (yield from holds(state, position)):
-            continue  # The same events, and maybe later ones, arrived from elsewhere during the search.
+        if (yield from has_position(state, position)):
+            continue  # Another peer delivered the same events during the search.
         stream, sequence, chain_hash, _ = position
-        last = forks.get(stream, 0)
-        is_fork = last < received[stream]
+        last_sequence = forks.get(stream, 0)
+        is_fork = last_sequence < received[stream]
         if with_parent:
             if is_fork:
                 index = state.streams[stream].index
-                end = min(sequence, index.last_of(index.run_of(last + 1)))
-                versions.append((stream, last, end))
+                end = min(sequence, index.last_of(index.run_of(last_sequence + 1)))
+                to_adopt.append((stream, last_sequence, end))
             continue
         if position in old_keys and (
             is_fork or _is_superseded(state, position, old_keys[position])
         ):
-            result.there[stream] = last
+            result.there[stream] = last_sequence
             continue
         is_own = stream.origin.controller == state.controller
         was_dropped = truncations.has_dropped(stream, chain_hash)
-        # What a child holds beyond this log comes by itself if it was written here, and is fetched if not.
-        is_beyond = sequence > received[stream] and (was_dropped or not is_own)
-        if not (is_fork or is_beyond):
+        # If the child is merely ahead, normal sync returns this controller's own events. Others must be fetched.
+        must_fetch = sequence > received[stream] and (was_dropped or not is_own)
+        if not (is_fork or must_fetch):
             continue
         if (
             was_dropped
             or truncations.follow(stream, peer)
-            # Of what others wrote, one child's version waits for its writer: another's must not replace it.
+            # Only one child's version of an upstream stream is adopted, until the writer resolves the fork.
             or (is_fork and not is_own and truncations.adopted_from_child(stream))
         ):
-            result.there[stream] = last
+            result.there[stream] = last_sequence
         else:
-            versions.append((stream, last, sequence))
-    result.here = {stream: last for stream, last, _ in versions}
-    result.adopted_offset = yield from _adopt(state, versions, with_parent=with_parent)
+            to_adopt.append((stream, last_sequence, sequence))
+    result.here = {stream: last_sequence for stream, last_sequence, _ in to_adopt}
+    result.adopted_offset = yield from _adopt(state, to_adopt, with_parent=with_parent)
     for position, limit in revoked.items():
         yield from _compare_revoked(state, position, limit, result)
     return result
@@ -310,17 +370,17 @@ def compare(
 
 def _compare_revoked(
     state: FederationState, position: PeerPosition, end: StreamLimit, result: ForkResult
-) -> Searching[None]:
-    """Adopts the peer's version of a revoked stream if the revocation names it, and records that in `result`."""
+) -> PeerQuery[None]:
+    """Adopts the peer's version of a revoked stream if it matches the revocation, and updates `result`."""
     stream, received = position.stream, state.received(position.stream)
-    if position.sequence <= received and not (yield from holds(state, position)):
+    if position.sequence <= received and not (yield from has_position(state, position)):
         result.withheld.add(stream)
     if not received or not end.chain_hash or position.sequence < end.last:
         return
-    if (yield from holds(state, PeerPosition(stream, end.last, end.chain_hash))):
+    if (yield from has_position(state, PeerPosition(stream, end.last, end.chain_hash))):
         return
     common = (yield from _find_forks(state, [stream]))[stream]
-    # Check the whole version first, so that a wrong one neither grows the log nor ends the session.
+    # Verify the whole version first, so that an invalid one neither grows the log nor closes the session.
     if common == received or not (yield from _fetch_revoked(state, stream, common, end)):
         return
     if not (yield from _fetch_revoked(state, stream, common, end, adopt_into=result)):
@@ -334,22 +394,23 @@ def _fetch_revoked(
     after: int,
     end: StreamLimit,
     adopt_into: ForkResult | None = None,
-) -> Searching[bool]:
-    """Returns whether the peer's events after a common one hash to the end that the revocation names.
+) -> PeerQuery[bool]:
+    """Fetches the peer's events that follow `after`, and returns whether they match the revocation's chain hash.
 
-    A revoked key's seal proves nothing, so a version with removed events never qualifies.
+    If `adopt_into` is given, the runs are also stored. A compacted version never matches, because it could be verified
+    only by the revoked key's seal.
     """
     chain_hash = yield from chain_hash_at(state, stream, after)
     while chain_hash and after < end.last:
-        run = yield from _run_after(stream, after)
+        run = yield from _fetch_run_after(stream, after)
         is_key_known = state.keys.knows(stream.origin.controller, run.seal.key_id)
         if (
             REMOVED in run.events
-            or not _continues(run, stream, after, chain_hash)
+            or not _is_continuation(run, stream, after, chain_hash)
             or (is_key_known and not state.keys.is_seal_valid(stream, run.seal))
         ):
             return False
-        check_shape(stream, run)
+        validate_run(stream, run)
         if adopt_into is not None:
             offset = yield run
             if not isinstance(offset, int):
@@ -363,13 +424,15 @@ def _fetch_revoked(
     return chain_hash == end.chain_hash
 
 
-def _run_after(stream: StreamId, sequence: int) -> Searching[event_pb2.Run]:
+def _fetch_run_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.Run]:
     after = sync_pb2.StreamPosition(stream=stream_to_message(stream), sequence=sequence)
-    shown = yield sync_pb2.ShowRun(after=after)
-    return shown.run if isinstance(shown, sync_pb2.RunShown) else event_pb2.Run()
+    response = yield sync_pb2.ShowRun(after=after)
+    return response.run if isinstance(response, sync_pb2.RunShown) else event_pb2.Run()
 
 
-def _continues(run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
+def _is_continuation(
+    run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes
+) -> bool:
     return (
         run.stream == stream_to_message(stream)
         and run.first_sequence == sequence + 1
@@ -387,104 +450,118 @@ def _is_superseded(state: FederationState, position: PeerPosition, key_id: str) 
 
 def _adopt(
     state: FederationState, versions: Iterable[tuple[StreamId, int, int]], *, with_parent: bool
-) -> Searching[int | None]:
-    """Adopts the peer's version of some streams: the events after the first number, up to the second one.
+) -> PeerQuery[int | None]:
+    """Fetches and stores the peer's events for each (stream, last common event, last event to fetch).
 
-    A parent's events are left out from the first one on whose key is not known yet. Returns the offset of the first
-    commit with a part of it, or None if there is none.
+    Fetching from a parent stops at the first run with an unknown key. Returns the offset of the first commit that
+    stored a run, or None if nothing was stored.
     """
     first_offset = None
     for stream, last, end in versions:
         chain_hash = yield from chain_hash_at(state, stream, last)
         while last < end:
-            run = yield from _run_after(stream, last)
+            run = yield from _fetch_run_after(stream, last)
             if with_parent and not state.keys.knows(stream.origin.controller, run.seal.key_id):
                 break
             if not (
-                _continues(run, stream, last, chain_hash or b"")
+                _is_continuation(run, stream, last, chain_hash or b"")
                 and state.keys.is_seal_valid(stream, run.seal)
             ):
-                raise PeerError(f"the peer sent no valid run after event {last} of {stream}")
+                raise PeerError(
+                    f"the peer did not return valid events after event {last} of {stream}"
+                )
             offset = yield run
             first_offset = first_offset if first_offset is not None else offset
             last, chain_hash = run.seal.sequence, run.seal.chain_hash
     return first_offset if isinstance(first_offset, int) else None
 
 
-def _proven(
+def _verify_positions(
     state: FederationState, positions: Sequence[PeerPosition]
-) -> Searching[dict[PeerPosition, str]]:
-    """Returns the positions that the streams' writers have signed, each with the ID of its key.
+) -> PeerQuery[dict[PeerPosition, str]]:
+    """Requests the peer's seals, and returns the validly signed positions with their signing key IDs.
 
-    Raises `PeerError` if the peer claims events of this controller that it did not sign.
+    Raises:
+        PeerError: If the peer attributes events to this controller that it did not sign.
     """
-    proven = {}
+    key_ids = {}
     for first in range(0, len(positions), STREAMS_PER_QUERY):
         batch = positions[first : first + STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
-        for each in batch:
-            query.streams.add(stream=stream_to_message(each.stream))
-        found = yield query
-        if not isinstance(found, sync_pb2.ForkFound) or len(found.seals) != len(batch):
+        for position in batch:
+            query.streams.add(stream=stream_to_message(position.stream))
+        response = yield query
+        if not isinstance(response, sync_pb2.ForkFound) or len(response.seals) != len(batch):
             raise PeerError(
-                "the peer sent no seals for the events that it attributes to this controller"
+                "the peer did not return a signature for every stream in the fork query"
             )
-        for each, seal in zip(batch, found.seals, strict=True):
-            writer = each.stream.origin.controller
-            matches = (seal.sequence, seal.chain_hash) == (each.sequence, each.chain_hash)
-            known = state.keys.knows(writer, seal.key_id)
-            if matches and known and state.keys.is_seal_valid(each.stream, seal):
-                proven[each] = seal.key_id
-            elif writer == state.controller and state.authority.record_of(each.stream.domain):
-                # In an unknown domain, another controller may have been given this id.
-                if matches and not known:
+        for position, seal in zip(batch, response.seals, strict=True):
+            writer = position.stream.origin.controller
+            matches = (seal.sequence, seal.chain_hash) == (position.sequence, position.chain_hash)
+            is_key_known = state.keys.knows(writer, seal.key_id)
+            if matches and is_key_known and state.keys.is_seal_valid(position.stream, seal):
+                key_ids[position] = seal.key_id
+            elif writer == state.controller and state.authority.record_of(position.stream.domain):
+                # This is an error only in a known domain. Elsewhere, another controller may have the same ID.
+                if matches and not is_key_known:
                     raise PeerError(
-                        f"the child holds events of {writer} under the signing key {seal.key_id[:16]!r}, which "
-                        f"{writer} does not know. If {writer} was restored to before a key rotation, restore a "
-                        "backup from after the rotation into an empty data_dir"
+                        f"the child has events from {writer} that are signed with unknown key "
+                        f"{seal.key_id[:16]!r}. If {writer} was restored from a backup taken before a "
+                        "key rotation, restore a backup from after the rotation into an empty "
+                        "data_dir"
                     )
-                raise PeerError(f"event {each.sequence} of {each.stream} was not sealed here")
-    return proven
+                raise PeerError(
+                    f"event {position.sequence} of {position.stream} was not signed by this controller"
+                )
+    return key_ids
 
 
-def truncated_by_parent(
+def plan_parent_truncations(
     state: FederationState, request: sync_pb2.Truncate
-) -> Reading[dict[StreamId, int]]:
-    """Returns the streams to truncate because the parent holds another version, with the last event to keep.
+) -> LogQuery[dict[StreamId, int]]:
+    """Validates a parent's truncation request, and returns the last event to keep in each affected stream.
 
-    Raises `PeerError` for streams written here or below, on which the parent does not decide, and `InvalidWrite`.
+    Raises:
+        PeerError: If a stream was written in this controller's subtree, where the parent does not resolve forks.
+        InvalidWrite: If a stream ID is malformed.
     """
     streams = {}
-    own = state.keys.domains_of(state.controller)
+    own_domains = state.keys.domains_of(state.controller)
     for position in request.streams:
         stream = stream_from_message(position.stream)
-        served = state.keys.domains_of(stream.origin.controller)
-        if any(state.authority.is_within(domain, above) for domain in served for above in own):
-            raise PeerError(f"{stream} was written in this subtree; a parent may not truncate it")
+        writer_domains = state.keys.domains_of(stream.origin.controller)
+        if any(
+            state.authority.is_within(domain, own_domain)
+            for domain in writer_domains
+            for own_domain in own_domains
+        ):
+            raise PeerError(
+                f"the parent may not truncate {stream}, which was written in this subtree"
+            )
         stream_state = state.streams.get(stream)
         if stream_state is not None and stream_state.received > position.sequence:
-            streams[stream] = yield from _run_end(
+            streams[stream] = yield from _round_to_run_end(
                 state, stream, stream_state.index.end_at(position.sequence)
             )
     return streams
 
 
-def _run_end(state: FederationState, stream: StreamId, sequence: int) -> Reading[int]:
-    """Returns an event that ended a run here, or the end before it if that run was joined when events were removed."""
+def _round_to_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[int]:
+    """Returns `sequence` if a stored run ends there, or the previous run's end if compaction joined the run."""
     if not sequence:
         return 0
-    run = yield from run_with(state.streams[stream].index, stream, sequence)
+    run = yield from read_run(state.streams[stream].index, stream, sequence)
     return sequence if run.seal.sequence == sequence else run.first_sequence - 1
 
 
 def _find_forks(
     state: FederationState, streams: Sequence[StreamId]
-) -> Searching[dict[StreamId, int]]:
-    """Returns for each stream the last common event that ends a run here."""
+) -> PeerQuery[dict[StreamId, int]]:
+    """Returns each stream's last event in common with the peer, rounded down to the end of a local run."""
     forks: dict[StreamId, int] = {}
-    open_ = [_Bracket(stream, -1, len(state.streams[stream].index)) for stream in streams]
-    while open_:
-        batch = open_[:STREAMS_PER_QUERY]
+    unresolved = [_SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams]
+    while unresolved:
+        batch = unresolved[:STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
         for bracket in batch:
             index = state.streams[bracket.stream].index
@@ -495,20 +572,22 @@ def _find_forks(
                 points.points.add(
                     sequence=sequence, chain_hash=chain_hash, stamp=index.made_by(run)
                 )
-        found = yield query
-        if not isinstance(found, sync_pb2.ForkFound) or len(found.streams) != len(batch):
-            raise PeerError("the peer did not name the last common event of each stream")
-        for bracket, position in zip(batch, found.streams, strict=True):
+        response = yield query
+        if not isinstance(response, sync_pb2.ForkFound) or len(response.streams) != len(batch):
+            raise PeerError(
+                "the peer did not return the last common event for every stream in the fork query"
+            )
+        for bracket, position in zip(batch, response.streams, strict=True):
             _narrow(state, bracket, position.sequence)
             if bracket.other - bracket.common == 1:
                 index = state.streams[bracket.stream].index
                 last = index.last_of(bracket.common) if bracket.common >= 0 else 0
-                forks[bracket.stream] = yield from _run_end(state, bracket.stream, last)
-        open_ = [bracket for bracket in open_ if bracket.stream not in forks]
+                forks[bracket.stream] = yield from _round_to_run_end(state, bracket.stream, last)
+        unresolved = [bracket for bracket in unresolved if bracket.stream not in forks]
     return forks
 
 
-def _narrow(state: FederationState, bracket: _Bracket, sequence: int) -> None:
+def _narrow(state: FederationState, bracket: _SearchRange, sequence: int) -> None:
     index = state.streams[bracket.stream].index
     for run in bracket.points():
         if index.last_of(run) > sequence:

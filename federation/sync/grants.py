@@ -22,14 +22,14 @@ from federation.events.chain import chain_start, extend_chain
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
-from federation.sync.fork_search import Reading, run_with
-from federation.sync.name_claims import serves_another
+from federation.sync.fork_search import LogQuery, read_run
+from federation.sync.name_claims import serves_other_domain
 from federation.sync.outbox import MAX_JOINED_BYTES
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Head, Receipt, check_shape
+from federation.writes.receipt import Receipt, StreamHead, validate_run
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 
-#: Limits of a grant. Usually it is one run of about 2 KiB, but sync may have joined that run with later events.
+#: Size limits for a grant. It is usually one run of about 2 KiB, but sync may have joined later events to that run.
 MAX_GRANT_RUNS = 64
 MAX_GRANT_BYTES = MAX_JOINED_BYTES + 64 * 1024
 
@@ -44,7 +44,7 @@ class GrantRejected(WrongState):
 class Grant:
     """A grant whose signatures are verified."""
 
-    #: The newest signing key that it grants.
+    #: The newest signing key in the grant.
     key: facts_pb2.KeyGrant
     #: The signed events, oldest first.
     runs: Sequence[event_pb2.Run]
@@ -62,10 +62,10 @@ class Grant:
         return self.key.controller
 
 
-def read_grant(state: FederationState, domain: str, parent: str) -> Reading[sync_pb2.SignedGrant]:
-    """Returns what the controller `parent` signed in this controller's `domain`, up to the current key and CA.
+def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[sync_pb2.SignedGrant]:
+    """Reads the control events that `parent` signed in this controller's `domain`, up to the current key and CA.
 
-    The result is cut off at the limits of a grant. It is empty before the first sync.
+    The result is truncated to the grant size limits, and is empty before the first sync.
     """
     current: Sequence[Write] = (
         *state.siblings(Key(domain, f"controllers/{state.controller}", KEY_GRANT)),
@@ -81,7 +81,7 @@ def read_grant(state: FederationState, domain: str, parent: str) -> Reading[sync
     for stream, end in sorted(ends.items()):
         last = 0
         while last < min(end, state.received(stream)):
-            run = yield from run_with(state.streams[stream].index, stream, last + 1)
+            run = yield from read_run(state.streams[stream].index, stream, last + 1)
             grant.runs.append(run)
             if _is_too_large(grant):
                 del grant.runs[-1]
@@ -102,40 +102,42 @@ def verify_grant(state: FederationState, own_domain: str, signed: sync_pb2.Signe
     if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
         raise GrantRejected(f"the grant does not declare a child of {own_domain}")
     seals = (write.body() for write in writes if write.aspect == STREAM_SEALED)
-    revoked = max((seal.incarnation for seal in seals), default=0)
-    return Grant(keys[-1], tuple(signed.runs), revoked)
+    revoked_incarnation = max((seal.incarnation for seal in seals), default=0)
+    return Grant(keys[-1], tuple(signed.runs), revoked_incarnation)
 
 
-def why_inadmissible(state: FederationState, grant: Grant) -> str:
+def admission_blocker(state: FederationState, grant: Grant) -> str:
     """Returns why a verified grant cannot be admitted now, or an empty string if it can."""
     domain, controller = grant.domain, grant.controller
     if domain in state.authority.retired:
         return f"domain {domain} is retired"
-    revoked = state.validity.bounds.sealed_incarnation(controller)
-    if revoked and grant.key.first_incarnation <= revoked:
+    revoked_incarnation = state.validity.bounds.sealed_incarnation(controller)
+    if revoked_incarnation and grant.key.first_incarnation <= revoked_incarnation:
         return f"the signing key of {controller} was revoked"
     if _is_name_reused(state, grant):
-        return f"the id of {domain} or {controller} now belongs to a different domain"
-    if all(_is_held(state, run) for run in grant.runs):
+        return f"the ID {domain} or {controller} now belongs to a different domain"
+    if all(_is_in_log(state, run) for run in grant.runs):
         return f"{state.controller} already has this grant"
     return ""
 
 
 def lost_incarnation(state: FederationState, grant: Grant) -> int:
-    """Returns this controller's latest incarnation of which the grant has events that the log lacks, or 0.
+    """Returns this controller's latest incarnation with events that are in the grant but not in the log, or 0.
 
     The controller must start a later incarnation before it can `admit` the grant.
     """
-    return max((r.stream.incarnation for r in grant.runs if not _is_held(state, r)), default=0)
+    return max((r.stream.incarnation for r in grant.runs if not _is_in_log(state, r)), default=0)
 
 
 def admit(proposal: Proposal, grant: Grant) -> None:
-    """Appends the events of a verified grant, which makes its holder a child again. Raises `GrantRejected`."""
-    if why := why_inadmissible(proposal.state, grant):
-        raise GrantRejected(f"{grant.controller} cannot be admitted: {why}")
+    """Readmits a child by appending the events of its verified grant. Raises `GrantRejected` on failure."""
+    if reason := admission_blocker(proposal.state, grant):
+        raise GrantRejected(f"{grant.controller} cannot be admitted: {reason}")
     for run in grant.runs:
         if proposal.receive(grant.controller, run) not in (Receipt.TAKEN, Receipt.REPEATED):
-            raise GrantRejected(f"the grant of {grant.controller} contradicts this event log")
+            raise GrantRejected(
+                f"the grant of {grant.controller} conflicts with the local event log"
+            )
     proposal.close()
 
 
@@ -146,12 +148,12 @@ def _is_too_large(grant: sync_pb2.SignedGrant) -> bool:
 def _verified_writes(
     state: FederationState, own_domain: str, runs: Sequence[event_pb2.Run]
 ) -> Iterator[Write]:
-    """Yields the events of runs that must be gapless prefixes of this controller's control streams in one domain."""
-    heads: dict[StreamId, Head] = {}
+    """Verifies and decodes runs, which must be gapless prefixes of this controller's control streams in a domain."""
+    heads: dict[StreamId, StreamHead] = {}
     for run in runs:
         stream = stream_from_message(run.stream)
-        check_shape(stream, run)
-        head = heads.get(stream) or Head(0, chain_start(stream))
+        validate_run(stream, run)
+        head = heads.get(stream) or StreamHead(0, chain_start(stream))
         first, last = head.received + 1, run.seal.sequence
         if (
             (stream.domain, stream.lane) != (runs[0].stream.domain, Lane.CONTROL)
@@ -165,18 +167,18 @@ def _verified_writes(
             or state.keys.is_revoked(state.controller, own_domain, run.seal.key_id, state.authority)
         ):
             raise GrantRejected(f"the grant is not signed by a valid key of {state.controller}")
-        heads[stream] = Head(last, run.seal.chain_hash)
+        heads[stream] = StreamHead(last, run.seal.chain_hash)
         # Decoding is the expensive step, and the caller is not authenticated, so it comes last.
         yield from filter(None, state.decoder.decode_run(stream, run, run.events[:]))
 
 
-def _is_held(state: FederationState, run: event_pb2.Run) -> bool:
+def _is_in_log(state: FederationState, run: event_pb2.Run) -> bool:
     return state.received(stream_from_message(run.stream)) >= run.seal.sequence
 
 
 def _is_name_reused(state: FederationState, grant: Grant) -> bool:
-    """Tells whether the log has a different declaration of the grant's domain or controller."""
+    """Returns whether the log has a different declaration of the grant's domain or controller."""
     is_known = grant.domain in state.authority.records
-    return serves_another(state, grant.controller, grant.domain) or (
+    return serves_other_domain(state, grant.controller, grant.domain) or (
         is_known and not state.received(stream_from_message(grant.runs[0].stream))
     )

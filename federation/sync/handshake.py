@@ -1,24 +1,26 @@
-"""The first frame of each side of a session, and the decision whether the peer may continue."""
+"""The sync handshake: builds the local hello frame and validates the peer's."""
 
 from __future__ import annotations
 
 from federation.state.retirement import retirement_message
 from federation.state.state import FederationState
 from federation.sync.effects import Close
-from federation.sync.settings import Settings
+from federation.sync.settings import SyncSessionSettings
 from souverix.internal.v1 import sync_pb2
 
-#: Supported protocol versions, best first.
+#: Supported protocol versions, in order of preference.
 VERSIONS = (3,)
 
 
-#: Bytes of runs that a peer may send before they are durable here. Eight frames keep the disks of both sides busy and
-#: limit memory.
+#: Bytes of events that a peer may send before they are durable locally. Eight full frames keep both sides' disks busy
+#: while limiting memory use.
 CREDIT_BYTES = 2 * 1024 * 1024
 
 
-def hello_of(state: FederationState, settings: Settings, clock: int) -> sync_pb2.Hello:
-    """Returns this side's hello."""
+def build_hello(
+    state: FederationState, settings: SyncSessionSettings, clock: int
+) -> sync_pb2.Hello:
+    """Builds the local hello frame. `clock` is the current HLC timestamp."""
     return sync_pb2.Hello(
         versions=VERSIONS,
         controller=settings.controller,
@@ -37,22 +39,24 @@ def hello_of(state: FederationState, settings: Settings, clock: int) -> sync_pb2
     )
 
 
-def dismissal_of(state: FederationState, domain: str) -> Close | None:
-    """Returns how a session with the controller of a domain ends if that is retired, or else None."""
-    why = retirement_message(state, domain)
-    return Close(sync_pb2.GOODBYE_REASON_RETIRED, why) if why else None
+def close_if_retired(state: FederationState, domain: str) -> Close | None:
+    """Returns the effect that closes the session if the peer's `domain` is retired, or None otherwise."""
+    message = retirement_message(state, domain)
+    return Close(sync_pb2.GOODBYE_REASON_RETIRED, message) if message else None
 
 
-def refusal_of(hello: sync_pb2.Hello, settings: Settings, state: FederationState) -> Close | None:
-    """Returns why a peer with this hello may not continue, or None if it may."""
+def check_hello(
+    hello: sync_pb2.Hello, settings: SyncSessionSettings, state: FederationState
+) -> Close | None:
+    """Validates a peer's hello. Returns the effect that rejects the session, or None to accept it."""
     if not set(hello.versions) & set(VERSIONS):
         return Close(
             sync_pb2.GOODBYE_REASON_VERSION, f"no common protocol version; supported: {VERSIONS}"
         )
-    if (refusal := dismissal_of(state, hello.domain)) is not None:
-        return refusal
-    expected = settings.peers.get(hello.controller)
-    if expected is None or (expected and expected != hello.domain):
+    if (rejection := close_if_retired(state, hello.domain)) is not None:
+        return rejection
+    expected_domain = settings.peers.get(hello.controller)
+    if expected_domain is None or (expected_domain and expected_domain != hello.domain):
         return Close(
             sync_pb2.GOODBYE_REASON_UNKNOWN_PEER,
             f"{hello.controller} of domain {hello.domain} is not a known peer of "
@@ -61,6 +65,6 @@ def refusal_of(hello: sync_pb2.Hello, settings: Settings, state: FederationState
     if settings.replay_limit is not None:
         retry_after_ms = settings.replay_limit.try_admit(hello.controller, hello.backlog_events)
         if retry_after_ms is not None:
-            why = "too many peers replay at once"
-            return Close(sync_pb2.GOODBYE_REASON_BUSY, why, retry_after_ms)
+            message = "too many peers are replaying their backlogs; retry later"
+            return Close(sync_pb2.GOODBYE_REASON_BUSY, message, retry_after_ms)
     return None

@@ -1,8 +1,8 @@
-"""Holds a child to its limits in one session: what arrives beyond them is dropped, and the child is told to wait.
+"""The receiving side of a sync session: validates incoming runs and enforces a child's limits.
 
-Nothing is lost. Events that are dropped are not acknowledged, so the child keeps them. It sends them again when the
-parent no longer tells it to wait. A child that does not know these messages sends on, is found to leave a gap later,
-and compares positions again.
+Events that exceed a rate limit are dropped, and the child is told to wait. They are not acknowledged, so the child
+sends them again when the throttle is lifted. If a child ignores the throttle, the parent later detects a gap in the
+stream and the positions are compared again.
 """
 
 from __future__ import annotations
@@ -11,19 +11,25 @@ from collections.abc import Callable, Iterable, Sequence
 
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
-from federation.sync.child_limits import DATA_OF, LANES, ChildBudget, Limited, Wait
+from federation.sync.child_limits import (
+    CATEGORY_BY_LANE,
+    LANES_BY_CATEGORY,
+    ChildBudget,
+    ChildThrottle,
+    DataCategory,
+)
 from federation.sync.link_scope import LinkScope
 from souverix.internal.v1 import event_pb2, sync_pb2
 
-_KNOWN = frozenset(map(int, Limited))
+_KNOWN_CATEGORIES = frozenset(map(int, DataCategory))
 
 ArrivedRun = tuple[StreamId, event_pb2.Run]
 
 
-class Intake:
-    """What a session accepts, and the credit that it returns.
+class IntakeLimiter:
+    """Enforces a child's rate limits in one session, and reports throttling in credit frames.
 
-    `budget_of` returns what a child may still send, by the id of its controller. None if the peer has no limits.
+    `budget_of` looks up a child's rate limiter by controller ID. It is None if the peer is not rate limited.
     """
 
     def __init__(
@@ -36,37 +42,41 @@ class Intake:
         self._budget: ChildBudget | None = None
         self._state = state
         self._scope = scope
-        #: What the child was last told to keep.
-        self._announced: set[Limited] = set()
+        #: The throttled categories that were last reported to the child.
+        self._announced: set[DataCategory] = set()
 
     def opened(self, controller: str) -> None:
-        """Applies the limits of this peer from now on."""
+        """Starts enforcing the limits of the peer `controller`."""
         if self._budget_of is not None:
             self._budget = self._budget_of(controller)
 
     def accepted(self, runs: Sequence[ArrivedRun], now_ms: int) -> list[ArrivedRun]:
-        """Returns the runs of a frame that the child may send now, and counts their new events.
+        """Returns the runs that are not throttled, and charges their new events against the limits.
 
-        A frame can exceed a limit by its own size. What others wrote above the child, and it only gives back after a
-        log was set back, is always accepted.
+        A single frame may overshoot a limit. Upstream events that the child is returning after a log rollback are
+        always accepted.
         """
         if self._budget is None:
             return list(runs)
-        waiting = {wait.data for wait in self._budget.waits(now_ms)}
-        accepted = []
+        throttled = {wait.data for wait in self._budget.waits(now_ms)}
+        accepted_runs = []
         for stream, run in runs:
             if self._scope.is_from_below(stream):
-                data = DATA_OF[stream.lane]
-                if data in waiting:
+                category = CATEGORY_BY_LANE[stream.lane]
+                if category in throttled:
                     continue
-                new = run.events[max(0, self._state.received(stream) + 1 - run.first_sequence) :]
-                # Old events that were removed have left empty entries.
-                self._budget.take(data, len(new) - new.count(b""), sum(map(len, new)))
-            accepted.append((stream, run))
-        return accepted
+                new_events = run.events[
+                    max(0, self._state.received(stream) + 1 - run.first_sequence) :
+                ]
+                # Do not count the empty placeholders of compacted events.
+                self._budget.take(
+                    category, len(new_events) - new_events.count(b""), sum(map(len, new_events))
+                )
+            accepted_runs.append((stream, run))
+        return accepted_runs
 
     def credit(self, size: int, now_ms: int) -> sync_pb2.Frame:
-        """Returns a frame that returns credit, and says what the child must keep."""
+        """Builds a frame that returns `size` bytes of credit and lists the active throttles."""
         waits = self._budget.waits(now_ms) if self._budget is not None else []
         self._announced = {wait.data for wait in waits}
         return sync_pb2.Frame(
@@ -84,22 +94,22 @@ class Intake:
         )
 
     def wait_updates(self, now_ms: int) -> list[sync_pb2.Frame]:
-        """Returns a frame if the child must keep something else than it was last told."""
+        """Returns a frame to notify the child if the throttled categories have changed."""
         if self._budget is None:
             return []
-        waiting = {wait.data for wait in self._budget.waits(now_ms)}
-        return [self.credit(0, now_ms)] if waiting != self._announced else []
+        throttled = {wait.data for wait in self._budget.waits(now_ms)}
+        return [self.credit(0, now_ms)] if throttled != self._announced else []
 
 
-def waits_in(credit: sync_pb2.Credit, now_ms: int) -> tuple[Wait, ...]:
-    """Returns what a parent tells its child to keep. Leaves out data that this version does not know."""
+def parse_throttles(credit: sync_pb2.Credit, now_ms: int) -> tuple[ChildThrottle, ...]:
+    """Returns the throttles in a parent's credit frame, skipping categories that this release does not know."""
     return tuple(
-        Wait(Limited(each.data), now_ms + each.remaining_ms, each.reason)
-        for each in credit.waits
-        if each.data in _KNOWN
+        ChildThrottle(DataCategory(wait.data), now_ms + wait.remaining_ms, wait.reason)
+        for wait in credit.waits
+        if wait.data in _KNOWN_CATEGORIES
     )
 
 
-def lanes_of(waits: Iterable[Wait]) -> frozenset[Lane]:
-    """Returns the lanes of which nothing is sent."""
-    return frozenset(lane for wait in waits for lane in LANES[wait.data])
+def throttled_lanes(waits: Iterable[ChildThrottle]) -> frozenset[Lane]:
+    """Returns the lanes that the throttles pause."""
+    return frozenset(lane for throttle in waits for lane in LANES_BY_CATEGORY[throttle.data])

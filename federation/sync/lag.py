@@ -1,4 +1,4 @@
-"""The replication lag of a peer: what it has not acknowledged, and how long sending it will take."""
+"""Computes sync debt: the events that a peer has not acknowledged, and the estimated time to send them."""
 
 from __future__ import annotations
 
@@ -22,20 +22,19 @@ class SyncDebt:
     estimated_duration_ms: int | None
 
 
-#: Weight of the newest sample in the measured rate. The rate follows a change within about ten samples and smooths
-#: bursts.
+#: Weight of the newest sample in the moving average. It smooths bursts and adapts within about ten samples.
 RATE_SMOOTHING = 0.2
 
 
 class RateMeter:
-    """The smoothed rate at which a peer acknowledges events, per second. The time is passed in as an argument."""
+    """An exponential moving average of the rate at which a peer acknowledges events."""
 
     def __init__(self) -> None:
         self._last_ms: int | None = None
         self.rate_events_per_s = 0.0
 
     def add(self, events: int, now_ms: int) -> None:
-        """Adds acknowledged events."""
+        """Records that the peer acknowledged `events` more events at `now_ms`."""
         if self._last_ms is not None and now_ms > self._last_ms and events > 0:
             sample = events * 1000 / (now_ms - self._last_ms)
             if self.rate_events_per_s == 0.0:
@@ -48,34 +47,44 @@ class RateMeter:
 def sync_debt(
     oldest_ms: int | None, by_kind: Mapping[str, int], rate_events_per_s: float, now_ms: int
 ) -> SyncDebt:
-    """Returns the lag of a peer.
+    """Builds a `SyncDebt` from a peer's unacknowledged event counts.
 
-    `oldest_ms` is the commit time of its oldest unacknowledged event, or None if it is in sync.
+    `oldest_ms` is the commit time of the oldest unacknowledged event, or None if the peer is in sync.
     """
     events = sum(by_kind.values())
     if oldest_ms is None or events == 0:
         return SyncDebt(0, 0, dict.fromkeys(BACKLOG_KINDS, 0), rate_events_per_s, None)
-    duration = int(events * 1000 / rate_events_per_s) if rate_events_per_s > 0 else None
-    return SyncDebt(max(0, now_ms - oldest_ms), events, dict(by_kind), rate_events_per_s, duration)
+    duration_ms = int(events * 1000 / rate_events_per_s) if rate_events_per_s > 0 else None
+    return SyncDebt(
+        max(0, now_ms - oldest_ms), events, dict(by_kind), rate_events_per_s, duration_ms
+    )
 
 
-def debt_of(
+def compute_sync_debt(
     streams: Mapping[StreamId, StreamState],
     acked: Mapping[StreamId, int],
     is_sent: Callable[[StreamId], bool],
     rate_events_per_s: float,
     now_ms: int,
 ) -> SyncDebt:
-    """Returns the lag of a peer, based on the acknowledged positions of the streams sent to it."""
-    oldest: int | None = None
+    """Computes a peer's sync debt from its acknowledged positions.
+
+    Args:
+        streams: The streams in the local log.
+        acked: The last sequence number that the peer has acknowledged in each stream.
+        is_sent: Returns whether a stream is replicated to the peer.
+        rate_events_per_s: The measured acknowledgement rate, or 0 if unknown.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
+    oldest_ms: int | None = None
     by_kind = dict.fromkeys(BACKLOG_KINDS, 0)
     for stream, stream_state in streams.items():
-        done = acked.get(stream, 0)
-        if done >= stream_state.received or not is_sent(stream):
+        acked_sequence = acked.get(stream, 0)
+        if acked_sequence >= stream_state.received or not is_sent(stream):
             continue
-        for kind, count in stream_state.index.counts_after(done).items():
+        for kind, count in stream_state.index.counts_after(acked_sequence).items():
             by_kind[kind] += count
-        time_ms = stream_state.index.time_ms_of(done + 1)
-        if time_ms is not None and (oldest is None or time_ms < oldest):
-            oldest = time_ms
-    return sync_debt(oldest, by_kind, rate_events_per_s, now_ms)
+        time_ms = stream_state.index.time_ms_of(acked_sequence + 1)
+        if time_ms is not None and (oldest_ms is None or time_ms < oldest_ms):
+            oldest_ms = time_ms
+    return sync_debt(oldest_ms, by_kind, rate_events_per_s, now_ms)

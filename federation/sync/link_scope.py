@@ -1,15 +1,16 @@
-"""Decides which streams are sent on the link between a parent and a child, and in which direction.
+"""Decides which streams are replicated between a parent and a child, and in which direction.
 
-The child sends everything of its subtree. The parent sends the domains on the child's path, the child's own domain
-and its subtree, never a sibling's. The parent sends audit streams only if they were written in the subtree. A
-controller's own events are also sent back to it and to those above it, because they may have lost them.
+- The child sends all streams in its subtree.
+- The parent sends the streams of the child's ancestors and subtree, but never those of a sibling. It sends audit
+  streams only if they were written in the child's subtree.
+- A controller's events are also sent back towards that controller, in case it has lost them.
 
-A domain can keep its observations (`federation.state.data_policy`). Then its telemetry streams are not sent up at all:
-a stream without some of its events would have no valid chain.
+There are three exceptions:
 
-The streams of a domain that is declined on the link (`federation.state.names`) are sent in neither direction.
-
-Nothing is exchanged with a child whose domain is retired, not even that fact (`federation.state.retirement`).
+- If a domain restricts its observations (`federation.state.data_policy`), its telemetry streams are not sent upstream.
+  They cannot be filtered without breaking the hash chain.
+- The streams of a domain that is declined on the link (`federation.state.names`) are not sent in either direction.
+- Nothing is exchanged with a retired child, not even its retirement record (`federation.state.retirement`).
 """
 
 from __future__ import annotations
@@ -26,10 +27,7 @@ from federation.sync.settings import PeerRole
 
 @dataclass(slots=True)
 class LinkScope:
-    """The rules as one side applies them.
-
-    `peer` and `peer_domain` are complete after the peer's hello.
-    """
+    """The replication rules for one side of a link. `peer` and `peer_domain` are set by the peer's hello."""
 
     state: FederationState
     own_domain: str
@@ -45,12 +43,12 @@ class LinkScope:
 
     @property
     def link(self) -> str:
-        """The domain of the link's child."""
+        """The domain at the child end of the link."""
         return self.own_domain if self.peer_role is PeerRole.PARENT else self.peer_domain
 
     @property
     def above(self) -> tuple[str, ...]:
-        """The domains above the child, as far as known. A log that was set back may not know the child's domain."""
+        """The child's known ancestors. After a rollback, a parent that does not know the child uses its own path."""
         path = self.table.path_of(self.link)
         return path[:-1] if path else self.table.path_of(self.own_domain) or ()
 
@@ -60,16 +58,16 @@ class LinkScope:
         return self.link in self.table.retired
 
     def is_shared(self, domain: str) -> bool:
-        """Tells whether a domain's events are sent on this link, in either direction."""
+        """Returns whether a domain's events are replicated on this link in either direction."""
         return self._is_in_line(domain) and not is_declined(self.state, self.link, domain)
 
     def _is_in_line(self, domain: str) -> bool:
-        """Tells whether a domain is the child's, above it or below it."""
+        """Returns whether `domain` is the child's domain, or an ancestor or descendant of it."""
         child = self.link
         return domain in (self.table.path_of(child) or ()) or self.table.is_within(domain, child)
 
     def is_foreign(self, domain: str) -> bool:
-        """Tells whether the peer is a child, and a domain with this id is in another subtree."""
+        """Returns whether the peer is a child and the ID `domain` belongs to a different subtree."""
         return (
             self.peer_role is PeerRole.CHILD
             and not self._is_in_line(domain)
@@ -78,11 +76,11 @@ class LinkScope:
         )
 
     def may_hold(self, domain: str) -> bool:
-        """Tells whether the peer can mean the same domain by this id as this controller does."""
+        """Returns whether the ID `domain` can refer to the same domain on both sides of the link."""
         return not (self.is_foreign(domain) or is_declined(self.state, self.link, domain))
 
     def is_sent(self, stream: StreamId) -> bool:
-        """Tells whether a stream is sent to the peer."""
+        """Returns whether the stream is sent to the peer."""
         if self.is_retired or is_stranded(self.state, stream):
             return False
         if is_declined(self.state, self.link, stream.domain):
@@ -99,25 +97,26 @@ class LinkScope:
         )
 
     def is_from_below(self, stream: StreamId) -> bool:
-        """Tells whether the child or a controller below it wrote a stream, as far as known."""
+        """Returns whether the stream's writer is in the child's subtree, assuming so if the writer is unknown."""
         domain = self.table.domain_served_by(stream.origin.controller)
         return domain is None or self.table.is_within(domain, self.peer_domain)
 
     def _wrote_below(self, controller: str) -> bool:
-        """Tells whether a controller is the child or below it."""
+        """Returns whether `controller` is known to be in the child's subtree."""
         domain = self.table.domain_served_by(controller)
         return domain is not None and self.table.is_within(domain, self.peer_domain)
 
     def may_bring(self, stream: StreamId) -> bool:
-        """Tells whether a stream is taken from the peer: from a child only its subtree. `federation.rules.acceptance`
-        checks streams from a parent, and of domains that are unknown yet.
+        """Returns whether the peer may supply this stream. A child is normally limited to its own subtree.
+
+        Streams from a parent, and streams of unknown domains, are checked later by `federation.rules.acceptance`.
         """
         return self.may_hold(stream.domain) and not (self.is_forbidden(stream) or self.is_retired)
 
     def is_forbidden(self, stream: StreamId) -> bool:
-        """Tells whether a peer that sends a stream violates the protocol, whatever its log holds.
+        """Returns whether sending this stream is a protocol violation by the peer.
 
-        A child knows the domains above it. Of their streams, it only gives back what this controller wrote.
+        A child must not send streams of its ancestor domains, except to return events that this controller wrote.
         """
         return (
             self.peer_role is PeerRole.CHILD

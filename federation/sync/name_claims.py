@@ -1,7 +1,8 @@
-"""Finds the ids of domains and controllers that a peer's runs claim, and declines the claims that come second.
+"""Detects domain and controller ID collisions in a peer's runs, and declines the later claim.
 
-The order of arrival at the nearest common ancestor decides. Timestamps do not, because their writer chooses them. The
-decision is made before a run is stored, so a log holds one meaning of each id. `federation.state.names` has the facts.
+The claim that reaches the nearest common ancestor first wins. Timestamps are not used, because the writer controls
+them. The check happens before a run is stored, so each ID has only one meaning in a log. See `federation.state.names`
+for the resulting records.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
-from federation.writes.run_verification import RunVerification, decoded
+from federation.writes.run_verification import RunVerification, try_decode_run
 from souverix.internal.v1 import event_pb2, facts_pb2
 
-#: Facts that name the controller of a domain.
+#: Aspects that assign a controller to a domain.
 _CLAIMING_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
 
 
@@ -30,40 +31,51 @@ def receive_on_link(
     run: event_pb2.Run,
     verification: RunVerification | None = None,
 ) -> Receipt:
-    """Like `Proposal.receive`, for a run from a link or a bundle. Declines it if it is of a domain that has lost a
-    name, and records a new clash. Declines all runs of a retired child.
+    """Checks a run from a session or bundle for ID collisions, then passes it to `Proposal.receive`.
+
+    The run is declined if its domain has lost a collision, if its IDs are invalid, or if the child is retired.
+
+    Args:
+        proposal: Receives the run, or the record of a newly detected collision.
+        scope: The link on which the run arrived.
+        run: The received run.
+        verification: An earlier verification of the run, which is reused if it still applies.
     """
     stream, state = stream_from_message(run.stream), proposal.state
     if scope.is_retired or (stream not in state.streams and not _has_valid_ids(stream)):
         return Receipt.DECLINED
     if stream.domain == scope.link or stream.domain in scope.above:
         return proposal.receive(scope.peer, run, verification)
-    if _is_recorded(proposal, scope, stream.domain):
+    if _has_collision_record(proposal, scope, stream.domain):
         return Receipt.DECLINED
-    claims = _claims_in(state, stream, run, verification)
-    clash = _clash_of(proposal, scope, stream, claims)
-    if clash is not None and state.authority.path_of(scope.link) and not proposal.signing_blocked:
-        clash.time.FromMilliseconds(proposal.wall_ms)
+    claims = _extract_claims(state, stream, run, verification)
+    collision = _find_collision(proposal, scope, stream, claims)
+    if (
+        collision is not None
+        and state.authority.path_of(scope.link)
+        and not proposal.signing_blocked
+    ):
+        collision.time.FromMilliseconds(proposal.wall_ms)
         key = collision_key(scope.link, f"domains/{stream.domain}")
-        proposal.write(*key, clash, principal=f"controller:{state.controller}")
-    if clash is not None or is_declined(state, scope.link, stream.domain):
+        proposal.write(*key, collision, principal=f"controller:{state.controller}")
+    if collision is not None or is_declined(state, scope.link, stream.domain):
         return Receipt.DECLINED
     if claims:
-        # The claims of another peer must be checked with these in effect.
+        # Apply these claims before checking those of any other peer.
         proposal.close()
     return proposal.receive(scope.peer, run, verification)
 
 
 def _has_valid_ids(stream: StreamId) -> bool:
-    """Ids travel in every comparison. Those of any length could make its frames too large, on all links above."""
+    """Returns whether the stream's IDs are valid. Very long IDs would overflow frames on every upstream link."""
     return is_valid_id(stream.domain) and is_valid_id(stream.origin.controller)
 
 
-def _is_recorded(proposal: Proposal, scope: LinkScope, domain: str) -> bool:
+def _has_collision_record(proposal: Proposal, scope: LinkScope, domain: str) -> bool:
     return bool(proposal.siblings(collision_key(scope.link, f"domains/{domain}")))
 
 
-def _claims_in(
+def _extract_claims(
     state: FederationState,
     stream: StreamId,
     run: event_pb2.Run,
@@ -73,39 +85,41 @@ def _claims_in(
         return []
     writes = verification.writes if verification is not None else None
     if writes is None:
-        writes = decoded(stream, run, run.events[:], state.decoder) or []
+        writes = try_decode_run(stream, run, run.events[:], state.decoder) or []
     return [write for write in writes if write is not None and write.aspect in _CLAIMING_ASPECTS]
 
 
-def _clash_of(
+def _find_collision(
     proposal: Proposal, scope: LinkScope, stream: StreamId, claims: Sequence[Write]
 ) -> facts_pb2.NameCollision | None:
-    """Returns the clash that a run shows, or None."""
+    """Returns the ID collision that a run's claims would cause, or None."""
     state, domain = proposal.state, stream.domain
     if scope.is_foreign(domain):
         return facts_pb2.NameCollision()
     parent = _parent_declared_by(claims[0]) if claims else ""
     if parent:
-        if any(known != parent for known in _parents_of(state, domain)):
+        if any(known_parent != parent for known_parent in _known_parents(state, domain)):
             return facts_pb2.NameCollision()
-        is_below_declined = _is_recorded(proposal, scope, parent) or not scope.may_hold(parent)
-        if is_below_declined and state.authority.record_of(domain) is None:
+        is_parent_declined = _has_collision_record(proposal, scope, parent) or not scope.may_hold(
+            parent
+        )
+        if is_parent_declined and state.authority.record_of(domain) is None:
             return facts_pb2.NameCollision(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
         for claim in claims:
-            if serves_another(state, controller := claim.body().controller, domain):
+            if serves_other_domain(state, controller := claim.body().controller, domain):
                 return facts_pb2.NameCollision(controller=controller)
     return None
 
 
 def _parent_declared_by(write: Write | None) -> str:
-    """Returns the parent in an authority record that begins a stream, or an empty string for another event."""
+    """Returns the parent domain if `write` is an authority record that starts a stream, or an empty string."""
     is_first_record = write is not None and (write.sequence, write.aspect) == (1, AUTHORITY)
     return write.body_as(AUTHORITY).parent if write is not None and is_first_record else ""
 
 
-def _parents_of(state: FederationState, domain: str) -> Iterator[str]:
-    """Yields the parent of a domain: that of its record, or else those of the declarations that wait here."""
+def _known_parents(state: FederationState, domain: str) -> Iterator[str]:
+    """Yields the domain's parent from its authority record or, if there is none, from any pending declarations."""
     record = state.authority.record_of(domain)
     if record is not None:
         yield record.parent
@@ -116,44 +130,44 @@ def _parents_of(state: FederationState, domain: str) -> Iterator[str]:
             yield parent
 
 
-def serves_another(state: FederationState, controller: str, domain: str) -> bool:
-    """Tells whether the id of a controller belongs to other domains than this one."""
-    served = set(state.keys.domains_of(controller))
-    if controller and (named_by := state.authority.domain_served_by(controller)):
-        served.add(named_by)
-    return bool(served) and domain not in served
+def serves_other_domain(state: FederationState, controller: str, domain: str) -> bool:
+    """Returns whether the controller ID is already assigned to a different domain and not to `domain`."""
+    served_domains = set(state.keys.domains_of(controller))
+    if controller and (assigned_domain := state.authority.domain_served_by(controller)):
+        served_domains.add(assigned_domain)
+    return bool(served_domains) and domain not in served_domains
 
 
-def withdrawals_due(
+def pending_withdrawals(
     state: FederationState, own_domain: str
 ) -> list[tuple[Key, facts_pb2.NameCollision]]:
-    """Returns the facts with which a controller tells its parent that a declined domain is deleted or retired.
+    """Returns the collision record updates that tell the parent whether a declined domain still exists.
 
-    The deletion itself is in a declined stream, so the parent never sees it.
+    The domain's deletion or retirement is in a declined stream, so the parent would otherwise never see it.
     """
-    due = []
+    updates = []
     for subject in state.subjects_of(own_domain, COLLECTION):
         key = Key(own_domain, subject, NAME_COLLISION)
-        _, _, lost = subject.partition("/")
-        kind, _, domain = lost.partition("/")
+        _, _, losing_subject = subject.partition("/")
+        kind, _, domain = losing_subject.partition("/")
         write = state.winner(key)
         if kind != "domains" or write is None:
             continue
-        existence = state.winner(Key(domain, lost, EXISTENCE))
+        existence = state.winner(Key(domain, losing_subject, EXISTENCE))
         is_gone = (
             existence is None or not existence.body().exists or domain in state.authority.retired
         )
-        clash: facts_pb2.NameCollision = write.body()
-        if clash.given_up != is_gone and not clash.declined_parent:
-            clash.given_up = is_gone
-            due.append((key, clash))
-    return due
+        collision: facts_pb2.NameCollision = write.body()
+        if collision.given_up != is_gone and not collision.declined_parent:
+            collision.given_up = is_gone
+            updates.append((key, collision))
+    return updates
 
 
-def give_up(proposal: Proposal) -> None:
-    """Drafts the facts of `withdrawals_due`, as many as fit."""
-    me = proposal.identity
-    for key, clash in withdrawals_due(proposal.state, me.domain):
-        proposal.write(*key, clash, principal=f"controller:{me.controller}")
+def write_withdrawals(proposal: Proposal) -> None:
+    """Writes as many of the `pending_withdrawals` as fit in the proposal."""
+    identity = proposal.identity
+    for key, collision in pending_withdrawals(proposal.state, identity.domain):
+        proposal.write(*key, collision, principal=f"controller:{identity.controller}")
         if proposal.full:
             return

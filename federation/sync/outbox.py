@@ -1,18 +1,17 @@
-"""Selects the events that a peer still lacks and packs them into frames or runs.
+"""Selects the events that a peer is missing, and packs them into frames or bundle runs.
 
-It keeps cursors on the log but does not read the log itself; a driver passes in the commits.
+The outbox keeps cursors into the log, but the driver does the reading and passes in the commits.
 
-Control events overtake others. Runs of other lanes are held back until no control event is left ahead in the log. Only
-a few of them are sent meanwhile, so that the line is not idle. If the runs held back reach the memory limit, a second
-cursor reads ahead for control events only, and the rest is read again later. A file needs none of this, because it
-arrives as a whole. It is written in the order of the log.
+Control events have priority. Runs in other lanes are deferred while unread control events remain in the log, apart from
+a small amount that keeps the link busy. If the deferred runs reach the memory limit, a second cursor scans ahead for
+control events only, and the skipped commits are read again later. A bundle arrives as a whole, so it is simply written
+in log order.
 
-On a thin link, frames are small. Their size does not follow the rate more closely, because the next session must make
-the same frame again to continue it after a cut.
+Slow links use smaller frames. There are only two frame sizes, because a session can resume an interrupted frame only if
+it builds an identical one.
 
-Consecutive runs of a stream in one reading are joined into one run with the last seal. So a thousand commits of one
-event each are sent as one run with one signature to verify. A joined run is signed by one key only. The bytes of events
-never change.
+Consecutive runs from the same stream and signing key are joined into one run with the last seal. The receiver then
+verifies one signature for a thousand single-event commits. Event bytes are never modified.
 """
 
 from __future__ import annotations
@@ -32,56 +31,53 @@ from federation.state.state import FederationState
 from federation.sync.link.transport import Transport
 from souverix.internal.v1 import event_pb2, sync_pb2
 
-#: Largest joined run, in bytes. It is half the largest run that a receiver accepts, so that one more commit's run still
-#: fits.
+#: Maximum size of a joined run. It is half of what a receiver accepts, which leaves space for one more run.
 MAX_JOINED_BYTES = 256 * 1024
 
-#: Runs per frame. For small runs of many streams, names and seals are larger than the events.
+#: Maximum runs per frame. With many small runs, the stream IDs and seals are larger than the events.
 MAX_RUNS_PER_FRAME = 512
 
-#: Largest number of unacknowledged bytes of other lanes while control events are still ahead in the log. This is half a
-#: peer's credit. The peer can process it while the next part of the log is read, and an urgent fact waits for no more
-#: than this on a slow line.
+#: Maximum unacknowledged backlog while unread control events remain in the log. At half the peer's credit, it keeps the
+#: peer busy during the next log read, and limits how long an urgent event waits on a slow link.
 LEAD_BYTES = 1024 * 1024
 
-#: Smallest distance in bytes between two places where a joined run can be split. While new control facts are being
-#: written during a backlog, each fact waits for the bytes already on their way. The backlog is then sent in parts, one
-#: at a time. A receiver needs about ten milliseconds for one part.
+#: Minimum distance between the split points of a joined run. A new control event has to wait for the bytes already in
+#: flight, so while control events are being written, the backlog is sent one part at a time. A receiver processes a
+#: part in about 10 ms.
 PART_BYTES = 32 * 1024
 
-#: Bytes of other events that may share a frame with control events, which then wait for them.
+#: Maximum bytes of other events that may share a frame with control events, and so delay them.
 SHARED_BYTES = 4 * 1024
 
-#: A link is thin if a full frame takes longer than this, or if its rate is not known yet.
-THIN_FRAME_S = 5.0
+#: A link is considered slow if sending a full frame takes longer than this, or if its rate is still unknown.
+SLOW_LINK_FRAME_S = 5.0
 
-#: If the next control fact is more than this number of commits ahead, it is read separately. For shorter distances,
-#: normal reading is as fast.
-FAR_COMMITS = 256
+#: If the next control event is more than this many commits ahead, it is read separately. Over shorter distances,
+#: reading sequentially is just as fast.
+CONTROL_SEEK_COMMITS = 256
 
-#: Events in one joined run, unless the sync strategy sets another number. At 380 bytes per event this matches the size
-#: limit.
+#: Default maximum events per joined run, which the sync strategy can override. `MAX_JOINED_BYTES` also applies.
 DEFAULT_BATCH_EVENTS = 2000
 
 
 @dataclass(frozen=True, slots=True)
-class LogReading:
-    """Where the driver must read commits. With `control_only`, only runs of the control lane are used."""
+class ReadLog:
+    """A request for the driver to read commits from `first_offset`. With `control_only`, other lanes are ignored."""
 
     first_offset: int
     control_only: bool
 
 
 class RunsFrame(NamedTuple):
-    """A frame of runs, its bytes of events, and whether control events may overtake it."""
+    """A frame of runs, the size of its events in bytes, and whether control events may overtake it."""
 
     frame: sync_pb2.Frame
     size: int
     is_backlog: bool
 
 
-class _Cut(NamedTuple):
-    """A place where a joined run can be split: number and bytes of the events before it, and the last one's seal."""
+class _SplitPoint(NamedTuple):
+    """A point at which a joined run can be split, with the count, size and seal of the preceding events."""
 
     events: int
     size: int
@@ -89,7 +85,7 @@ class _Cut(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Joined:
+class _JoinedRun:
     """Consecutive events of one stream, with the seal of the last one."""
 
     stream: StreamId
@@ -97,68 +93,73 @@ class _Joined:
     seal: event_pb2.Seal
     events: list[bytes] = field(default_factory=list)
     size: int = 0
-    #: In order, and at least `PART_BYTES` apart.
-    cuts: list[_Cut] = field(default_factory=list)
-    #: True if old events were removed from it. Only runs of the same kind are joined, because nothing proves what is
-    #: left of such a run.
+    #: Split points in order, at least `PART_BYTES` apart.
+    cuts: list[_SplitPoint] = field(default_factory=list)
+    #: True if the run is compacted. Compacted and intact runs are never joined, because the intact events could then no
+    #: longer be verified.
     lacks_events: bool = False
     removed_stamp: int = 0
 
     def append(self, events: list[bytes], size: int, run: event_pb2.Run) -> None:
-        """Appends the next events, the last ones of `run`."""
+        """Appends `events`, which must be a suffix of `run`."""
         if (
             not self.lacks_events
             and self.size - (self.cuts[-1].size if self.cuts else 0) >= PART_BYTES
         ):
-            self.cuts.append(_Cut(len(self.events), self.size, self.seal))
+            self.cuts.append(_SplitPoint(len(self.events), self.size, self.seal))
         self.events += events
         self.size += size
         self.seal, self.removed_stamp = run.seal, run.removed_stamp
 
-    def take_part(self) -> _Joined:
-        """Removes and returns the part up to the first possible split."""
-        cut = self.cuts.pop(0)
-        part = _Joined(
-            self.stream, self.first_sequence, cut.seal, self.events[: cut.events], cut.size
+    def take_part(self) -> _JoinedRun:
+        """Removes and returns the events before the first split point."""
+        split = self.cuts.pop(0)
+        part = _JoinedRun(
+            self.stream, self.first_sequence, split.seal, self.events[: split.events], split.size
         )
-        self.first_sequence += cut.events
-        self.events = self.events[cut.events :]
-        self.size -= cut.size
-        self.cuts = [_Cut(c.events - cut.events, c.size - cut.size, c.seal) for c in self.cuts]
+        self.first_sequence += split.events
+        self.events = self.events[split.events :]
+        self.size -= split.size
+        self.cuts = [
+            _SplitPoint(point.events - split.events, point.size - split.size, point.seal)
+            for point in self.cuts
+        ]
         return part
 
 
 @dataclass(slots=True)
-class _Queue:
+class _RunQueue:
     """Joined runs in the order in which they are sent."""
 
-    runs: deque[_Joined] = field(default_factory=deque)
+    runs: deque[_JoinedRun] = field(default_factory=deque)
     size: int = 0
 
-    def put(self, run: _Joined) -> None:
+    def put(self, run: _JoinedRun) -> None:
         self.runs.append(run)
         self.size += run.size
 
     def drop(self, lanes: frozenset[Lane]) -> None:
-        """Removes the runs of some lanes."""
+        """Removes all runs in `lanes`."""
         self.runs = deque(run for run in self.runs if run.stream.lane not in lanes)
         self.size = sum(run.size for run in self.runs)
 
-    def pop_frame_runs(self, max_bytes: int = MAX_JOINED_BYTES) -> list[_Joined]:
-        """Removes and returns the runs that fit into one frame, at least one, or a part of one that is too large."""
+    def pop_frame_runs(self, max_bytes: int = MAX_JOINED_BYTES) -> list[_JoinedRun]:
+        """Removes and returns the runs for one frame. If the first run is too large, returns its first part."""
         if self.runs[0].size > max_bytes:
             return self.next_part()
-        taken = [self.runs.popleft()]
-        size = taken[0].size
+        frame_runs = [self.runs.popleft()]
+        size = frame_runs[0].size
         while (
-            self.runs and size + self.runs[0].size <= max_bytes and len(taken) < MAX_RUNS_PER_FRAME
+            self.runs
+            and size + self.runs[0].size <= max_bytes
+            and len(frame_runs) < MAX_RUNS_PER_FRAME
         ):
-            taken.append(self.runs.popleft())
-            size += taken[-1].size
+            frame_runs.append(self.runs.popleft())
+            size += frame_runs[-1].size
         self.size -= size
-        return taken
+        return frame_runs
 
-    def next_part(self) -> list[_Joined]:
+    def next_part(self) -> list[_JoinedRun]:
         """Removes and returns the first part of the first run, or the whole run if it cannot be split."""
         first = self.runs[0]
         part = first.take_part() if first.cuts else self.runs.popleft()
@@ -167,10 +168,10 @@ class _Queue:
 
 
 class Outbox:
-    """The sending direction of one session, or the content of one file.
+    """The outgoing events of one sync session or bundle.
 
-    Reading continues until `max_deferred_bytes` of events are held back. If it is None, nothing is held back, and
-    everything is sent in the order of the log. `transport` is None for a file.
+    The outbox reads ahead until `max_deferred_bytes` of events are deferred. If that is None, nothing is deferred and
+    events are sent in log order. `transport` is None for a bundle.
     """
 
     def __init__(
@@ -184,26 +185,26 @@ class Outbox:
         #: None for a bundle file.
         self._transport = transport
         self.sent: dict[StreamId, int] = {}
-        self._ready = _Queue()
-        self._deferred = _Queue()
+        self._ready = _RunQueue()
+        self._deferred = _RunQueue()
         self._max_deferred_bytes = max_deferred_bytes
         self._state = state
         self._is_selected = is_selected
-        #: Most events in one joined run; 0: the default.
+        #: Maximum events per joined run, or 0 for the default.
         self.batch_events = batch_events
-        #: Lanes that the peer does not accept now.
+        #: Lanes that the peer is currently throttling.
         self.held_lanes: frozenset[Lane] = frozenset()
         self._live_from = state.next_offset
         self._control_cursor = state.next_offset
         self._cursor = state.next_offset
 
     def peer_holds(self, stream: StreamId, sequence: int) -> None:
-        """Records that the peer holds a stream up to this event, so that it is not sent again."""
+        """Records that the peer has a stream up to `sequence`, so that those events are not sent."""
         if self.sent.get(stream, 0) < sequence:
             self.sent[stream] = sequence
 
     def reposition(self) -> None:
-        """Moves the cursors back to the first event that the peer lacks, at the start or when it needs more streams."""
+        """Rewinds the cursors to the first event that the peer is missing. Call it whenever the selection grows."""
         for stream, stream_state in self._state.streams.items():
             sent = self.sent.get(stream, 0)
             if sent >= stream_state.received or sent >= self._last_sent(stream):
@@ -216,58 +217,58 @@ class Outbox:
                 self._control_cursor = min(self._control_cursor, offset)
 
     def hold_back(self, lanes: frozenset[Lane], acked: Mapping[StreamId, int]) -> None:
-        """Sends no events of these lanes until further notice, and continues with all others.
+        """Pauses sending in `lanes`, and resumes all other lanes.
 
-        The peer may have dropped events that are not acknowledged, so they are sent again. `acked` holds the last
-        acknowledged event of each stream.
+        The peer may have dropped unacknowledged events, so the affected streams are rewound to their positions in
+        `acked`.
         """
         if lanes == self.held_lanes:
             return
-        changed, self.held_lanes = self.held_lanes | lanes, lanes
+        affected_lanes, self.held_lanes = self.held_lanes | lanes, lanes
         for queue in (self._ready, self._deferred):
-            queue.drop(changed)
+            queue.drop(affected_lanes)
         for stream in self.sent:
-            if stream.lane in changed:
+            if stream.lane in affected_lanes:
                 self.sent[stream] = acked.get(stream, 0)
         self.reposition()
 
     @property
     def exhausted(self) -> bool:
-        """Tells whether the whole log was read and every frame was taken."""
+        """Whether the whole log has been read and no runs remain queued."""
         end = self._state.next_offset
         return not (self._ready.runs or self._deferred.runs) and self._cursor >= end
 
     @property
     def has_backlog(self) -> bool:
-        """Tells whether events were read, and wait to be sent."""
+        """Whether any events have been read but not sent yet."""
         return bool(self._ready.runs or self._deferred.runs) or self._waits_in_transport
 
     def next_frame(
         self, in_flight_bytes: int, *, control_is_live: bool = False
     ) -> RunsFrame | None:
-        """Returns the next frame, or None if there is none or it must wait for control events.
+        """Returns the next frame, or None if there is nothing to send or the backlog must yield to control events.
 
-        `in_flight_bytes` are sent but not acknowledged. `control_is_live` says that new control events are expected at
-        any moment.
+        `in_flight_bytes` is the amount sent but not acknowledged. Set `control_is_live` if more control events are
+        expected shortly.
         """
-        is_thin = self._is_thin
-        max_bytes = PART_BYTES if is_thin else MAX_JOINED_BYTES
+        is_slow = self._is_thin
+        max_bytes = PART_BYTES if is_slow else MAX_JOINED_BYTES
         if self._ready.runs:
             return self._frame(self._ready.pop_frame_runs(max_bytes), is_backlog=False)
         if not self._deferred.runs:
             return None
-        # On a thin link, control events overtake in the transport. They only need credit to be left for them.
-        if control_is_live and not is_thin:
+        # On a slow link, the transport prioritizes control events, so it is enough to reserve credit for them.
+        if control_is_live and not is_slow:
             if in_flight_bytes:
                 return None
             return self._frame(self._deferred.next_part(), is_backlog=True)
-        control_lies_ahead = self._control_position() < self._state.next_offset
-        if in_flight_bytes >= LEAD_BYTES and (is_thin or control_lies_ahead):
+        has_unread_control = self._control_position() < self._state.next_offset
+        if in_flight_bytes >= LEAD_BYTES and (is_slow or has_unread_control):
             return None
         return self._frame(self._deferred.pop_frame_runs(max_bytes), is_backlog=True)
 
     def ready_runs(self) -> Iterator[event_pb2.Run]:
-        """Removes and returns the runs that are ready, each with its stream's full name."""
+        """Removes and yields the runs that are ready to be written to a bundle."""
         while self._ready.runs:
             for run in self._ready.pop_frame_runs():
                 yield event_pb2.Run(
@@ -278,23 +279,27 @@ class Outbox:
                     removed_stamp=run.removed_stamp,
                 )
 
-    def next_reading(self) -> LogReading | None:
-        """Returns what to read next, or None. Reads only control events if too many others are held back."""
+    def next_reading(self) -> ReadLog | None:
+        """Returns the next log read, or None. The read is control-only if too many other events are deferred."""
         end = self._state.next_offset
         if self._ready.runs:
             return None
         if self._max_deferred_bytes is None:
-            return LogReading(self._cursor, control_only=False) if self._cursor < end else None
-        control = self._control_position()
+            return ReadLog(self._cursor, control_only=False) if self._cursor < end else None
+        control_offset = self._control_position()
         may_defer = self._cursor < end and self._deferred.size < self._max_deferred_bytes
-        if control < end and (not may_defer or control - self._cursor > FAR_COMMITS):
-            self._control_cursor = control
-            return LogReading(control, control_only=True)
-        return LogReading(self._cursor, control_only=False) if may_defer else None
+        if control_offset < end and (
+            not may_defer or control_offset - self._cursor > CONTROL_SEEK_COMMITS
+        ):
+            self._control_cursor = control_offset
+            return ReadLog(control_offset, control_only=True)
+        return ReadLog(self._cursor, control_only=False) if may_defer else None
 
-    def take(self, reading: LogReading, commits: Sequence[event_pb2.Commit]) -> bool:
-        """Turns commits into frames and advances the cursors, unless `reposition` has moved them meanwhile. Tells
-        whether control events written during the session overtake other events."""
+    def take(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> bool:
+        """Queues the runs from a log read, and advances the cursors unless `reposition` has moved them.
+
+        Returns whether control events written during this session are overtaking a backlog.
+        """
         next_offset = commits[-1].offset + 1 if commits else reading.first_offset
         if not reading.control_only and self._cursor == reading.first_offset:
             self._cursor = next_offset
@@ -305,22 +310,22 @@ class Outbox:
             or self._cursor < self._state.next_offset
             or self._waits_in_transport
         )
-        joined: dict[StreamId, _Joined] = {}
-        lasts: dict[StreamId, float] = {}
-        control_only, control = reading.control_only, int(Lane.CONTROL)
+        joined: dict[StreamId, _JoinedRun] = {}
+        send_limits: dict[StreamId, float] = {}
+        control_only, control_lane = reading.control_only, int(Lane.CONTROL)
         for commit in commits:
             for run in commit.runs:
-                if control_only and run.stream.lane != control:
+                if control_only and run.stream.lane != control_lane:
                     continue
                 stream = stream_from_message(run.stream)
-                last = lasts.get(stream)
+                last = send_limits.get(stream)
                 if last is None:
-                    last = lasts[stream] = self._last_sent(stream)
+                    last = send_limits[stream] = self._last_sent(stream)
                 self._join(stream, run, last, joined, overtaking)
         for stream in list(joined):
             self._flush(joined, stream, overtaking)
-        behind = bool(self._deferred.runs) or self._cursor < self._state.next_offset
-        return behind and bool(self._ready.runs) and next_offset > self._live_from
+        is_behind = bool(self._deferred.runs) or self._cursor < self._state.next_offset
+        return is_behind and bool(self._ready.runs) and next_offset > self._live_from
 
     @property
     def _waits_in_transport(self) -> bool:
@@ -331,7 +336,7 @@ class Outbox:
         if self._transport is None:
             return False
         rate = self._transport.path.bytes_per_s or 0.0
-        return rate * THIN_FRAME_S < MAX_JOINED_BYTES
+        return rate * SLOW_LINK_FRAME_S < MAX_JOINED_BYTES
 
     def _control_position(self) -> int:
         """Returns the offset of the next commit with control runs, or the end of the log."""
@@ -340,9 +345,9 @@ class Outbox:
         return offsets[at] if at < len(offsets) else self._state.next_offset
 
     def _last_sent(self, stream: StreamId) -> float:
-        """Returns the last event of a stream that may be sent, or 0 for none.
+        """Returns the highest sequence number that may be sent from a stream, or 0 if nothing may be sent.
 
-        Events beyond a stream's limit are invalid, and a peer that knows the limit would refuse them.
+        Events beyond a stream's limit are invalid, and a peer that knows the limit would reject them.
         """
         if stream.lane in self.held_lanes or not self._is_selected(stream):
             return 0
@@ -354,7 +359,7 @@ class Outbox:
         stream: StreamId,
         run: event_pb2.Run,
         last: float,
-        joined: dict[StreamId, _Joined],
+        joined: dict[StreamId, _JoinedRun],
         overtaking: bool,
     ) -> None:
         sent, seal, first = self.sent.get(stream, 0), run.seal, run.first_sequence
@@ -362,7 +367,8 @@ class Outbox:
         if sequence <= sent or sent >= last:
             return
         if first > sent + 1:
-            return  # The peer needs this stream only since now: `reposition` will return to its first event.
+            # The stream was only just selected. `reposition` will rewind to its first missing event.
+            return
         events = run.events[:]
         if first <= sent:
             events = events[sent + 1 - first :]
@@ -376,23 +382,27 @@ class Outbox:
             or batch.size + size > MAX_JOINED_BYTES
             or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
         ):
-            # No run overtakes the declaration of its domain, by which the peer finds a clash of names.
-            earlier = takewhile(stream.__ne__, joined)
-            for each in [*(s for s in earlier if s.lane is Lane.CONTROL), stream]:
-                self._flush(joined, each, overtaking)
+            # Flush earlier control runs first. The peer needs a domain's declaration to detect ID collisions.
+            earlier_streams = takewhile(stream.__ne__, joined)
+            for flushed_stream in [*(s for s in earlier_streams if s.lane is Lane.CONTROL), stream]:
+                self._flush(joined, flushed_stream, overtaking)
             batch = None
         if batch is None:
-            batch = joined[stream] = _Joined(stream, first, seal, lacks_events=lacks_events)
+            batch = joined[stream] = _JoinedRun(stream, first, seal, lacks_events=lacks_events)
         batch.append(events, size, run)
         self.sent[stream] = sequence
 
-    def _flush(self, joined: dict[StreamId, _Joined], stream: StreamId, overtaking: bool) -> None:
+    def _flush(
+        self, joined: dict[StreamId, _JoinedRun], stream: StreamId, overtaking: bool
+    ) -> None:
         run = joined.pop(stream)
         is_large = self._transport is not None and self._ready.size + run.size > SHARED_BYTES
-        waits = stream.lane is not Lane.CONTROL and (overtaking or is_large or self._deferred.runs)
-        (self._deferred if waits else self._ready).put(run)
+        must_defer = stream.lane is not Lane.CONTROL and (
+            overtaking or is_large or self._deferred.runs
+        )
+        (self._deferred if must_defer else self._ready).put(run)
 
-    def _frame(self, joined: list[_Joined], *, is_backlog: bool) -> RunsFrame:
+    def _frame(self, joined: list[_JoinedRun], *, is_backlog: bool) -> RunsFrame:
         frame = sync_pb2.Frame()
         for run in joined:
             frame.runs.runs.add(

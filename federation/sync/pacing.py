@@ -1,8 +1,8 @@
-"""Lets the reports of many commits share one frame.
+"""Batches node reports from many commits into one frame.
 
-A frame costs the receiver a signature, an append and an acknowledgement, whether it holds one report or a hundred. So
-a steady flow of reports is sent once a tick. The first ones after a quiet time are sent at once, and so is every other
-event, together with the reports before it.
+Each frame costs the receiver a signature check, an append and an acknowledgement, whether it contains one report or a
+hundred. A steady flow of reports is therefore sent once per tick. The first reports after an idle period are sent
+immediately. So is any other event, together with the reports that precede it.
 """
 
 from __future__ import annotations
@@ -13,22 +13,22 @@ from typing import Final
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
 from federation.state.applied import AppliedCommit
 
-#: What nodes report by themselves. Nobody waits for the acknowledgement of these events.
+#: Aspects that nodes report automatically. No client waits for these events to be acknowledged.
 REPORTS: Final = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 
-#: Number of commits with reports that are sent at once. A tick without waiting reports restores one.
+#: Number of report commits that can be sent without delay. Each idle tick restores one.
 BURST = 4
 
 
-def holds_only_reports(applied: AppliedCommit) -> bool:
-    """Tells whether a commit may wait for the next tick."""
+def has_only_reports(applied: AppliedCommit) -> bool:
+    """Returns whether a commit contains only node reports, and so may be delayed until the next tick."""
     return not applied.audits and 0 < len(applied.keys) == len(applied.of(*REPORTS))
 
 
 class Pacer:
-    """Decides how much of the log a session may read. `end` is the offset of the log's next commit.
+    """Controls how far into the log a session may read. In all methods, `end` is the log's next offset.
 
-    While `is_held` says so, no new commit is let go.
+    No new commits are released while `is_held` returns true.
     """
 
     def __init__(self, is_held: Callable[[], bool] | None = None) -> None:
@@ -37,22 +37,22 @@ class Pacer:
         self._burst = BURST
 
     def may_read(self, offset: int) -> bool:
-        """Tells whether a reading may begin at this commit. It takes later commits along."""
+        """Returns whether a log read may start at `offset`. The read may include commits not yet released."""
         return offset < self._released
 
     def release(self, end: int) -> None:
-        """Lets all commits go."""
+        """Releases all commits before `end`, unless sending is on hold."""
         if self._is_held is None or not self._is_held():
             self._released = end
 
     def reported(self, end: int) -> None:
-        """Handles new commits that hold only reports."""
+        """Releases new report-only commits immediately if the burst allowance permits."""
         if self._burst:
             self._burst -= 1
             self.release(end)
 
     def tick(self, end: int) -> None:
-        """Lets the waiting commits go."""
+        """Releases the delayed commits, and refills the burst allowance if there were none."""
         if self._released == end:
             self._burst = min(BURST, self._burst + 1)
         self.release(end)

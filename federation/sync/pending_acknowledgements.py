@@ -10,28 +10,27 @@ from collections.abc import Hashable, Iterable
 
 from federation.events.identifiers import Lane, StreamId
 
-#: Largest number of missing chunks in one session. At 128 KiB each, this is twice the size of a controller's blob
-#: store.
+#: Maximum missing chunks tracked per session. At 128 KiB each, this is twice the size of a controller's blob store.
 MAX_CHUNKS = 65_536
 
 
 class PendingAcknowledgements:
-    """The missing chunks of one session.
+    """Delays the acknowledgement of received events until their blob chunks have arrived.
 
-    `known` is False until the events received before the session were checked for missing chunks.
+    `known` is false until the events received before this session have been checked for missing chunks.
     """
 
     def __init__(self, *, known: bool) -> None:
         self.known = known
-        #: chunk -> events that wait for it.
+        #: The events waiting for each missing chunk.
         self._waiting: dict[Hashable, set[tuple[StreamId, int]]] = {}
-        #: stream -> event number -> number of missing chunks.
+        #: The number of missing chunks, by stream and sequence number.
         self._events: dict[StreamId, dict[int, int]] = {}
-        #: stream -> first event beyond the limit. From this event on, nothing is acknowledged in this session.
+        #: Each stream's first event that exceeded `MAX_CHUNKS`. This session acknowledges only earlier events.
         self._overflow: dict[StreamId, int] = {}
 
     def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
-        """Delays the acknowledgement of an event, and of all later ones, until these chunks are settled."""
+        """Delays the acknowledgement of an event, and of all later ones, until `chunks` are resolved."""
         for chunk in chunks:
             events = self._waiting.get(chunk)
             if events is None:
@@ -46,25 +45,25 @@ class PendingAcknowledgements:
                 missing[sequence] = missing.get(sequence, 0) + 1
 
     def settle(self, chunk: Hashable) -> set[StreamId]:
-        """Settles a chunk that arrived or is lost. Returns the streams that can be acknowledged further."""
-        gained = set()
+        """Stops waiting for a chunk that has arrived or is lost. Returns the streams with an unblocked event."""
+        unblocked_streams = set()
         for stream, sequence in self._waiting.pop(chunk, ()):
             missing = self._events[stream]
             missing[sequence] -= 1
             if missing[sequence] == 0:
                 del missing[sequence]
-                gained.add(stream)
+                unblocked_streams.add(stream)
             if not missing:
                 del self._events[stream]
-        return gained
+        return unblocked_streams
 
     def durable(self, stream: StreamId, received: int) -> int:
-        """Returns how far a stream can be acknowledged that is received up to event `received`."""
+        """Returns the last sequence number that can be acknowledged in a stream received up to `received`."""
         if stream.lane is not Lane.TELEMETRY:
             return received
         if not self.known:
             return 0
-        first = received + 1
+        first_blocked = received + 1
         for sequence in self._events.get(stream, ()):
-            first = min(first, sequence)
-        return min(first, self._overflow.get(stream, first)) - 1
+            first_blocked = min(first_blocked, sequence)
+        return min(first_blocked, self._overflow.get(stream, first_blocked)) - 1

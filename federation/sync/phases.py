@@ -1,4 +1,4 @@
-"""The phases of a sync session: which frames are allowed in each phase, and which steps lead to which phase."""
+"""The sync session state machine: its phases, their allowed frames, and the transitions between them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from souverix.state_machine import Transition, Transitions
 
 
-class Phase(enum.Enum):
+class SyncPhase(enum.Enum):
     """The phases of a session."""
 
     HANDSHAKE = "handshake"
@@ -19,7 +19,7 @@ class Phase(enum.Enum):
     CLOSED = "closed"
 
 
-class Step(enum.Enum):
+class SyncTrigger(enum.Enum):
     """The events that move a session from one phase to another."""
 
     ADMITTED = "admitted"
@@ -33,68 +33,72 @@ class Step(enum.Enum):
     ENDED = "ended"
 
 
-#: phase -> frame kind -> why it is allowed there. Any other frame ends the session as a protocol error. The fixed order
-#: ensures that a peer's digests, positions and runs are based on what it sent before.
-ALLOWED: Final[Mapping[Phase, Mapping[str, str]]] = {
-    Phase.HANDSHAKE: {"hello": "each side sends a hello first"},
-    Phase.COMPARING: {
+#: The frame kinds allowed in each phase, with their purposes. Any other frame is a protocol error that closes the
+#: session. The fixed order ensures that a peer's digests, positions and runs build on its earlier frames.
+ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
+    SyncPhase.HANDSHAKE: {"hello": "each side sends a hello first"},
+    SyncPhase.COMPARING: {
         "have_digests": "digests follow the handshake",
-        "heartbeat": "comparing may take long",
+        "heartbeat": "keeps the session alive during a long comparison",
     },
-    Phase.POSITIONING: {
-        "have_positions": "positions follow where digests differ",
-        "heartbeat": "positions may take many frames",
+    SyncPhase.POSITIONING: {
+        "have_positions": "lists stream positions for the domains whose digests differ",
+        "heartbeat": "keeps the session alive while positions are exchanged",
     },
-    Phase.SYNCING: {
+    SyncPhase.SYNCING: {
         "runs": "events",
-        "ack": "events are durable",
-        "credit": "there is room for more",
-        "forward": "a client's write for another controller",
-        "forward_reply": "its outcome",
-        "want_chunks": "blobs named by events",
-        "chunk": "their pieces",
-        "find_fork": "the other holds another version of a stream, and looks for what is in common",
-        "fork_found": "what is in common",
-        "truncate": "the parent's version of a stream wins",
-        "show_run": "a parent forgot what a child holds of it",
-        "run_shown": "what it forgot",
-        "flush": "an operator at the child does not want to wait for the downstream frequency",
-        "tunnel": "a parent asks for a tunnel to a node",
-        "feeds": "a parent says that its feeds of advisories have changed",
-        "replicas": "a parent says where its replicas are reached",
+        "ack": "acknowledges that events are durable",
+        "credit": "grants flow-control credit",
+        "forward": "forwards a client's write to another controller",
+        "forward_reply": "returns the result of a forwarded write",
+        "want_chunks": "requests chunks of blobs that events refer to",
+        "chunk": "returns a blob chunk",
+        "find_fork": "searches for the last common event of a forked stream",
+        "fork_found": "returns the last common event",
+        "truncate": "tells the child to drop its version of a forked stream",
+        "show_run": "requests the peer's version of a stream during fork repair",
+        "run_shown": "returns a run from the requested version",
+        "flush": "asks the parent to send changes now instead of at the next scheduled time",
+        "tunnel": "asks the child for a tunnel to a node",
+        "feeds": "notifies the child that the advisory feeds have changed",
+        "replicas": "announces the addresses of the parent's replicas",
         "heartbeat": "liveness",
     },
-    Phase.CLOSED: {},
+    SyncPhase.CLOSED: {},
 }
 
-#: Steps that end a session in any phase, with the reason.
-_ENDS: Final[Mapping[Step, str]] = {
-    Step.BROKEN: "the peer sent what the protocol forbids, and nothing it sends can be relied on",
-    Step.SILENT: "the peer has timed out, and its connection occupies a slot",
-    Step.DISMISSED: "the peer said goodbye",
-    Step.ENDED: "the driver ends it: shutdown, lost leadership, a newer session of the same peer",
+#: Triggers that close a session in any phase, with their descriptions.
+_CLOSING_TRIGGERS: Final[Mapping[SyncTrigger, str]] = {
+    SyncTrigger.BROKEN: "the peer violated the protocol and can no longer be trusted",
+    SyncTrigger.SILENT: "the peer timed out, so its connection slot is freed",
+    SyncTrigger.DISMISSED: "the peer closed the session",
+    SyncTrigger.ENDED: "closed locally because of shutdown, loss of leadership, or a newer session with the same peer",
 }
 
-TRANSITIONS: Final[Transitions[Phase, Step]] = {
-    (Phase.HANDSHAKE, Step.ADMITTED): Transition(
-        Phase.COMPARING, "the peer is known, speaks a common version and may replay now"
+TRANSITIONS: Final[Transitions[SyncPhase, SyncTrigger]] = {
+    (SyncPhase.HANDSHAKE, SyncTrigger.ADMITTED): Transition(
+        SyncPhase.COMPARING,
+        "the peer is known, supports a common protocol version, and may replay its backlog",
     ),
-    (Phase.HANDSHAKE, Step.REFUSED): Transition(
-        Phase.CLOSED, "the peer is unknown, speaks no common version, or too many replay at once"
+    (SyncPhase.HANDSHAKE, SyncTrigger.REFUSED): Transition(
+        SyncPhase.CLOSED,
+        "the peer is unknown, has no common protocol version, or too many peers are replaying backlogs",
     ),
-    (Phase.COMPARING, Step.COMPARED): Transition(
-        Phase.POSITIONING, "all of the peer's digests came: it is known which domains differ"
+    (SyncPhase.COMPARING, SyncTrigger.COMPARED): Transition(
+        SyncPhase.POSITIONING,
+        "all the peer's digests have arrived, identifying the domains that differ",
     ),
-    (Phase.POSITIONING, Step.POSITIONED): Transition(
-        Phase.SYNCING, "all of the peer's positions came: it is known what it lacks"
+    (SyncPhase.POSITIONING, SyncTrigger.POSITIONED): Transition(
+        SyncPhase.SYNCING,
+        "all the peer's positions have arrived, identifying the events that it is missing",
     ),
-    (Phase.SYNCING, Step.IN_SYNC): Transition(
-        Phase.CLOSED, "both sides are in sync, and the mode keeps no session open"
+    (SyncPhase.SYNCING, SyncTrigger.IN_SYNC): Transition(
+        SyncPhase.CLOSED, "both sides are in sync, and the sync mode does not keep sessions open"
     ),
     **{
-        (phase, step): Transition(Phase.CLOSED, reason)
-        for phase in Phase
-        if phase is not Phase.CLOSED
-        for step, reason in _ENDS.items()
+        (phase, step): Transition(SyncPhase.CLOSED, reason)
+        for phase in SyncPhase
+        if phase is not SyncPhase.CLOSED
+        for step, reason in _CLOSING_TRIGGERS.items()
     },
 }

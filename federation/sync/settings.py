@@ -1,4 +1,4 @@
-"""The settings of a sync session and their defaults."""
+"""Sync session settings and their defaults."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Protocol
 from federation.sync.child_limits import ChildBudget
 from federation.sync.link.transport import PeerPath
 
-#: Longest time between two heartbeats, unless the sync strategy sets another time.
+#: Default heartbeat interval, which the sync strategy can override.
 HEARTBEAT_MS = 5_000
 
 
@@ -25,14 +25,14 @@ class ReplayLimit(Protocol):
     """Limits how many peers replay their backlog at the same time."""
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
-        """Returns None if the peer may continue, or the milliseconds after which it should try again."""
+        """Acquires a replay slot. Returns None on success, or the number of milliseconds to wait before retrying."""
 
     def replayed(self, controller: str) -> None:
-        """Frees the peer's place, because it has sent its backlog."""
+        """Releases the peer's replay slot."""
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class SyncSessionSettings:
     """The settings of one session."""
 
     controller: str
@@ -40,30 +40,30 @@ class Settings:
     domain: str
     incarnation: int
     peer_role: PeerRole
-    #: Allowed peers: controller -> domain that it serves. An empty domain allows any.
+    #: The allowed peers, mapping controller ID to domain. An empty domain matches any domain.
     peers: Mapping[str, str]
-    #: As in `Hello`.
+    #: Reported to the peer in `Hello`.
     log_kind: str = ""
     lease_ttl_s: int | None = None
-    #: False if the session ends when both sides are in sync.
+    #: If false, the session closes once both sides are in sync.
     keep_open: bool = True
-    #: As in `Hello`. Only the side that dials sets them.
+    #: Reported to the peer in `Hello`. Set only on the connecting side.
     sync_interval_ms: int | None = None
     leader_for_ms: int = 0
-    #: Returns the most events in one run for a peer, by its id; 0: the default.
+    #: Returns the maximum events per run for a peer ID, or 0 for the default.
     batch_events_of: Callable[[str], int] = lambda peer: 0
-    #: Tells whether new commits must wait now. None: they never wait for a schedule.
+    #: Returns whether new commits must wait for the next scheduled sync. None if there is no schedule.
     is_held: Callable[[], bool] | None = None
     heartbeat_ms: int = HEARTBEAT_MS
-    #: Longest time between two frames of the peer. Its strategy may set a shorter time, never a longer one.
+    #: The peer's maximum heartbeat interval. Its sync strategy can only shorten the interval.
     peer_heartbeat_ms: int = HEARTBEAT_MS
-    #: Number of events that the other side probably lacks. The dialled side uses it to limit replays.
+    #: Estimated number of events that the peer is missing. The accepting side uses it to limit concurrent replays.
     backlog_events: int = 0
-    #: None on the side that dials.
+    #: Limits concurrent backlog replays. None on the connecting side.
     replay_limit: ReplayLimit | None = None
-    #: Returns what a child may still send, by the id of its controller. None on the side that dials.
+    #: Returns a child's rate limiter by controller ID. None on the connecting side.
     budget_of: Callable[[str], ChildBudget] | None = None
-    #: Returns what earlier sessions with a peer have left, by its id.
+    #: Returns the link state saved by earlier sessions, by peer ID.
     path_of: Callable[[str], PeerPath] = lambda peer: PeerPath()
-    #: True if the driver stores blobs. Telemetry is then acknowledged only once its blobs are here.
+    #: True if the driver stores blobs. Telemetry is then acknowledged only after its blobs have arrived.
     keeps_values: bool = False

@@ -1,1 +1,1 @@
-"""How events are made and received: proposals, receipt, transfers and repair."""
+"""The write path: proposals, receiving events from peers, authority transfers, moves and log repair."""

@@ -1,9 +1,8 @@
-"""The first events of a new domain, its conflict strategy, and its retirement.
+"""Creates and retires domains, and looks up their conflict strategies.
 
-The parent's master writes these events into the new domain's control lane.
-
-The authority record comes first, because no event of a domain takes effect elsewhere before the domain has a place in
-the tree. The key of its controller follows. The description and the existence come last, because they depend on both.
+The parent's master-of-record creates a domain by writing to the new domain's control lane. The authority record comes
+first, because other controllers cannot apply a domain's events until it is in the tree. The controller's key grant
+follows. The spec and the existence record come last, because they depend on both.
 """
 
 from __future__ import annotations
@@ -27,56 +26,58 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
 
-#: Drafts one event from its domain, subject, aspect and body, as `Proposal.write` does for a certain principal.
+#: Writes one event, given its domain, subject, aspect and body: `Proposal.write` with the principal bound.
 WriteEvent = Callable[[str, str, Aspect, Any], object]
 
 #: Term of a domain's first authority record.
 FIRST_TERM = 1
 
-#: Conflict strategy of a new domain that names none.
+#: The conflict strategy for a new domain that does not specify one.
 DEFAULT_STRATEGY = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
 
 def full_autonomy() -> authority_pb2.Autonomy:
-    """Returns the autonomy of a new domain that names none."""
+    """Returns autonomy settings with every permission enabled, which is the default for a new domain."""
     return authority_pb2.Autonomy(
         can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
     )
 
 
-def strategy_of(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
-    """Returns the conflict strategy of an existing domain. Without a declared one, the master-of-record wins."""
+def effective_conflict_strategy(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
+    """Returns an existing domain's conflict strategy, or master-wins if the spec does not set one."""
     return spec.conflict_strategy or domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
 
 
-class KnownStrategies:
-    """The conflict strategies in a state. Each is decoded once, so use an instance for one commit only."""
+class ConflictStrategyCache:
+    """Caches the domains' conflict strategies. Entries are never invalidated, so use one instance per commit."""
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
         self._known: dict[str, domain_pb2.ConflictStrategy] = {}
 
     def is_last_write_wins(self, domain: str, aspect: Aspect) -> bool:
-        """Tells whether last-write-wins is known to decide the conflicts of an aspect in a domain."""
+        """Returns whether conflicts on `aspect` in `domain` are resolved by last-write-wins."""
         if aspect not in STRATEGY_ASPECTS:
             return False
         if domain not in self._known:
             spec = self._state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
-            self._known[domain] = strategy_of(spec.body() if spec else domain_pb2.DomainSpec())
+            self._known[domain] = effective_conflict_strategy(
+                spec.body() if spec else domain_pb2.DomainSpec()
+            )
         return self._known[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
 
 @dataclass(frozen=True, slots=True)
 class DomainDeclaration:
-    """The declaration of a new domain. `spec.parent` names its parent."""
+    """The parameters for creating a domain. The parent is given in `spec.parent`."""
 
     domain: str
     spec: domain_pb2.DomainSpec
     master_of_record: str
     level: authority_pb2.AuthorityLevel
-    #: Controller that serves the domain; empty if it has none of its own.
+    #: The controller that serves the domain, or empty if the domain has no controller of its own.
     controller: str = ""
-    #: Raw Ed25519 public key of that controller, 32 bytes; empty if no key is granted now.
+    #: The controller's raw 32-byte Ed25519 public key, or empty to grant no key yet.
     public_key: bytes = b""
     autonomy: authority_pb2.Autonomy = field(default_factory=full_autonomy)
     sync: authority_pb2.SyncStrategy | None = None
@@ -86,7 +87,10 @@ class DomainDeclaration:
 def declare_domain(
     write: WriteEvent, declaration: DomainDeclaration, parent_term: Term, wall_ms: int
 ) -> None:
-    """Drafts a domain's first events. `parent_term` is the term path of the parent. Raises the errors of `write`."""
+    """Writes the events that create a domain. `parent_term` is the parent's current term path.
+
+    Errors from `write` are propagated.
+    """
     domain = declaration.domain
     subject = f"domains/{domain}"
     write(
@@ -121,35 +125,35 @@ def declare_domain(
     spec = domain_pb2.DomainSpec(conflict_strategy=DEFAULT_STRATEGY)
     spec.MergeFrom(declaration.spec)
     write(domain, subject, DOMAIN_SPEC, spec)
-    created = facts_pb2.Existence(exists=True, reason=declaration.reason)
-    created.time.FromMilliseconds(wall_ms)
-    write(domain, subject, EXISTENCE, created)
+    existence = facts_pb2.Existence(exists=True, reason=declaration.reason)
+    existence.time.FromMilliseconds(wall_ms)
+    write(domain, subject, EXISTENCE, existence)
 
 
 def declare_child(
     write: WriteEvent,
     declaration: DomainDeclaration,
-    authorities: Sequence[bytes],
+    ca_certificates: Sequence[bytes],
     parent_term: Term,
     wall_ms: int,
 ) -> None:
-    """Like `declare_domain`, for a domain with a controller of its own.
+    """Like `declare_domain`, for a domain with its own controller.
 
-    `authorities` are the domain's certificate authorities in DER; without TLS there are none.
+    `ca_certificates` are the domain's DER-encoded CA certificates, and are empty if TLS is disabled.
     """
     domain, subject = declaration.domain, f"domains/{declaration.domain}"
     declare_domain(write, declaration, parent_term, wall_ms)
-    if authorities:
-        fact = facts_pb2.CertificateAuthority(domain=domain, certificates=authorities)
-        write(domain, subject, CERTIFICATE_AUTHORITY, fact)
+    if ca_certificates:
+        ca_record = facts_pb2.CertificateAuthority(domain=domain, certificates=ca_certificates)
+        write(domain, subject, CERTIFICATE_AUTHORITY, ca_record)
 
 
 def retire_domain(
     write: WriteEvent, state: FederationState, retirement: authority_pb2.Retirement
 ) -> None:
-    """Drafts the retirement of a domain, unless it is retired already. Only a controller above it may write this.
+    """Writes a domain's retirement record, unless the domain is already retired.
 
-    Raises the errors of `write`.
+    Only an upstream controller may retire a domain. Errors from `write` are propagated.
     """
     if retirement.domain not in state.authority.retired:
         write(*retirement_key(retirement.domain), retirement)

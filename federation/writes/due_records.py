@@ -1,4 +1,4 @@
-"""Finds the records that a controller must write by itself: confirmations, conflicts, drops and timestamp caps."""
+"""Finds the records that a controller writes automatically: confirmations, conflicts, dropped events and caps."""
 
 from __future__ import annotations
 
@@ -19,22 +19,20 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
 
-def confirm(proposal: Proposal) -> None:
-    """Drafts the due confirmations, as many as fit."""
-    me = proposal.identity.controller
-    for key, confirmation in confirmations_due(proposal.state, me):
-        proposal.write(*key, confirmation, principal=f"controller:{me}")
+def write_confirmations(proposal: Proposal) -> None:
+    """Writes as many pending confirmations as fit in the proposal."""
+    controller = proposal.identity.controller
+    for key, confirmation in pending_confirmations(proposal.state, controller):
+        proposal.write(*key, confirmation, principal=f"controller:{controller}")
         if proposal.full:
             return
 
 
-def confirmations_due(
+def pending_confirmations(
     state: FederationState, controller: str
 ) -> Iterator[tuple[Key, facts_pb2.Confirmation]]:
-    """Returns the confirmations that a controller must write: in domains of which it is, and will stay, the
-    master-of-record.
-    """
-    for stream, waiting in state.confirmations.waiting.items():
+    """Yields the confirmations that `controller` must write as master-of-record, skipping domains in transfer."""
+    for stream, unconfirmed in state.confirmations.waiting.items():
         if not state.authority.is_decided_by(controller, stream.domain):
             continue
         (writer, incarnation), lane = stream.origin, stream.lane
@@ -45,43 +43,51 @@ def confirmations_due(
                 controller=writer,
                 incarnation=incarnation,
                 lane=lane,
-                sequence=max(waiting.values()),
+                sequence=max(unconfirmed.values()),
             ),
         )
 
 
-def conflicts_due(state: FederationState, controller: str) -> list[UnrecordedConflict]:
-    """Returns the conflicts that a controller must record, as the master-of-record of their domains."""
-    decided_by = state.authority.is_decided_by
-    return [d for d in state.conflicts.records_due() if decided_by(controller, d.key.domain)]
+def conflicts_to_record(state: FederationState, controller: str) -> list[UnrecordedConflict]:
+    """Returns the conflicts that `controller` must record as the master-of-record of their domains."""
+    is_master_of_record = state.authority.is_decided_by
+    return [
+        conflict
+        for conflict in state.conflicts.records_due()
+        if is_master_of_record(controller, conflict.key.domain)
+    ]
 
 
-def drops_due(
+def pending_drop_records(
     state: FederationState, own_domain: str
 ) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
-    """Returns the records that the controller of `own_domain` must write, because its last ones say something else.
+    """Yields the dropped-event records that are missing or out of date.
 
-    A record stands in the domain of its events, or in `own_domain` if the controller may not write there.
+    A record is stored in the events' domain, or in `own_domain` if this controller may not write there.
     """
     if state.authority.path_of(own_domain) is None:
         return
     for domain in state.dropped.missing:
-        at = domain if state.authority.is_within(domain, own_domain) else own_domain
-        key = Key(at, f"drops/{state.controller}/{domain}", DROPPED_EVENTS)
-        record, written = state.dropped.record(domain), state.winner(key)
-        recorded = written.body() if written is not None else facts_pb2.DroppedEvents(domain=domain)
-        if recorded != record:
+        record_domain = domain if state.authority.is_within(domain, own_domain) else own_domain
+        key = Key(record_domain, f"drops/{state.controller}/{domain}", DROPPED_EVENTS)
+        record, stored_write = state.dropped.record(domain), state.winner(key)
+        stored_record = (
+            stored_write.body()
+            if stored_write is not None
+            else facts_pb2.DroppedEvents(domain=domain)
+        )
+        if stored_record != record:
             yield key, record
 
 
-def timestamp_caps_due(
+def pending_timestamp_caps(
     state: FederationState, own_domain: str, latest_ms: int | None = None
 ) -> list[tuple[Key, facts_pb2.Admission]]:
-    """Returns the caps that the controller of `own_domain` must still write.
+    """Returns the timestamp caps that the controller of `own_domain` still has to write.
 
-    They are for events that arrived before their writer was known, and for own events that are ahead of every clock.
-    `latest_ms` is the latest time shown by its own clock or a linked peer's clock. It is None if no peer is linked: the
-    own clock may then be behind.
+    They cover events that arrived before their writer was known, and local events that are ahead of every clock.
+    `latest_ms` is the latest time on the local clock or any connected peer's clock. Pass None if no peer is connected:
+    the local clock could be behind, so local events are not capped.
     """
     table, keys = state.authority, state.keys
 
@@ -89,16 +95,16 @@ def timestamp_caps_due(
         writer = stream.origin.controller
         if writer != state.controller:
             return can_cap_stream(table, own_domain, keys.domain_of(writer), stream)
-        made_ms = original_time_ms(state.streams[stream], record)
-        return latest_ms is not None and made_ms > latest_ms + MAX_AHEAD_MS
+        written_ms = original_time_ms(state.streams[stream], record)
+        return latest_ms is not None and written_ms > latest_ms + MAX_AHEAD_MS
 
-    due = [
+    caps = [
         (stream, record)
-        for stream, waiting in state.timestamp_caps.uncapped.items()
-        for record in waiting
+        for stream, pending in state.timestamp_caps.uncapped.items()
+        for record in pending
         if is_due(stream, record)
     ]
     if latest_ms is not None and state.clock > ms_to_hlc(latest_ms + MAX_AHEAD_MS):
-        # Nothing was written since the clock was set back.
-        due += caps_for_future_events(state.own_streams(), latest_ms)
-    return [(cap_key(stream.domain, record), record) for stream, record in due]
+        # The clock has stepped back since the last commit, so no caps are pending for it yet.
+        caps += caps_for_future_events(state.own_streams(), latest_ms)
+    return [(cap_key(stream.domain, record), record) for stream, record in caps]

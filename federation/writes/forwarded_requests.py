@@ -1,6 +1,6 @@
-"""Remembers requests that were forwarded to another controller and may have been executed there.
+"""Tracks requests that were forwarded to another controller and may have been executed there.
 
-While a request is remembered, this controller does not execute it itself, so that it is not executed twice.
+This controller does not execute a tracked request locally, because the request could then run twice.
 """
 
 from __future__ import annotations
@@ -8,44 +8,44 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
-#: Number of remembered requests. This is many more than can be pending when a link breaks.
-MAX_REMEMBERED = 100_000
+#: Maximum number of tracked requests, far more than can be in flight when a link fails.
+MAX_TRACKED_REQUESTS = 100_000
 
-#: The principal and the request id.
-Request = tuple[str, str]
+#: The principal and the request ID.
+RequestKey = tuple[str, str]
 
 
-class _Forwarded(NamedTuple):
+class _ForwardedRequest(NamedTuple):
     master: str
-    #: Number of attempts that arrived there or may have arrived.
+    #: Number of attempts that may have reached the master-of-record.
     attempts: int
 
 
 class ForwardedRequests:
-    """The requests that one replica forwarded. A request without an id cannot be repeated and is not remembered."""
+    """The requests forwarded by one replica. Requests without an ID cannot be retried, so they are not tracked."""
 
     def __init__(self) -> None:
-        self._requests: OrderedDict[Request, _Forwarded] = OrderedDict()
+        self._requests: OrderedDict[RequestKey, _ForwardedRequest] = OrderedDict()
 
-    def master_of(self, request: Request) -> str | None:
+    def master_of(self, request: RequestKey) -> str | None:
         """Returns the controller that may have executed a request, or None."""
         forwarded = self._requests.get(request)
         return forwarded.master if forwarded is not None else None
 
-    def sending(self, request: Request, master: str) -> None:
+    def sending(self, request: RequestKey, destination: str) -> None:
         """Records that an attempt is about to be sent."""
         _, request_id = request
         if not request_id:
             return
-        earlier = self._requests.pop(request, None)
-        self._requests[request] = _Forwarded(
-            master, earlier.attempts + 1 if earlier is not None else 1
+        previous = self._requests.pop(request, None)
+        self._requests[request] = _ForwardedRequest(
+            destination, previous.attempts + 1 if previous is not None else 1
         )
-        if len(self._requests) > MAX_REMEMBERED:
+        if len(self._requests) > MAX_TRACKED_REQUESTS:
             self._requests.popitem(last=False)
 
-    def not_executed(self, request: Request) -> None:
-        """Records that one attempt was certainly not executed. Other attempts still count."""
+    def not_executed(self, request: RequestKey) -> None:
+        """Records that one attempt was definitely not executed. The request stays tracked if others may have been."""
         forwarded = self._requests.get(request)
         if forwarded is None:
             return

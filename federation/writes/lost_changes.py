@@ -1,8 +1,8 @@
-"""Makes a change that was lost to a concurrent deletion an ordinary conflict (see `federation.state.deletions`).
+"""Turns an update that was lost to a concurrent deletion into a conflict (see `federation.state.deletions`).
 
-The master-of-record writes on behalf of the lost value that the subject exists. This write has not seen the deletion,
-so the two are in conflict. It ranks like the change, except for a role binding: revoked rights come back only if
-somebody restores them.
+On behalf of the lost update, the master-of-record writes an event stating that the subject exists. The event's causal
+context excludes the deletion, so the two conflict. The event has the same precedence as the update, except for role
+bindings, where the deletion always wins: revoked permissions must be restored explicitly.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, facts_pb2
 
 
-def lost_changes_due(state: FederationState, controller: str) -> list[tuple[str, str]]:
-    """Returns (domain, subject) for each lost change that a controller must make a conflict."""
+def pending_lost_changes(state: FederationState, controller: str) -> list[tuple[str, str]]:
+    """Returns the (domain, subject) pairs whose lost updates `controller` must turn into conflicts."""
     return [
         (domain, subject)
         for domain, subject in state.lost_changes
@@ -25,34 +25,36 @@ def lost_changes_due(state: FederationState, controller: str) -> list[tuple[str,
     ]
 
 
-def show_lost_changes(proposal: Proposal) -> None:
-    """Drafts that the subjects with lost changes exist, as many as fit."""
-    for domain, subject in lost_changes_due(proposal.state, proposal.identity.controller):
+def write_deletion_conflicts(proposal: Proposal) -> None:
+    """Creates a conflict for each lost update, until the proposal is full."""
+    for domain, subject in pending_lost_changes(proposal.state, proposal.identity.controller):
         if proposal.full:
             return
-        _show_lost_change(proposal, domain, subject)
+        _write_deletion_conflict(proposal, domain, subject)
 
 
-def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
-    existence = Key(domain, subject, EXISTENCE)
-    deletions = proposal.siblings(existence)
-    lost = find_lost_values(proposal.state.table.peek(domain, subject))
+def _write_deletion_conflict(proposal: Proposal, domain: str, subject: str) -> None:
+    existence_key = Key(domain, subject, EXISTENCE)
+    deletions = proposal.siblings(existence_key)
+    lost_writes = find_lost_values(proposal.state.table.peek(domain, subject))
     rank = proposal.state.rank
-    change = max(lost, key=lambda write: rank(existence, write))
-    # The new event has the present term, which must not lift a change above the deletion of a later master.
-    demoted = rank(existence, change).term < max(rank(existence, each).term for each in deletions)
-    # The writer's clock may have been ahead, and the timestamp cap may still be on its way.
-    effective = proposal.state.effective_stamp(existence, change)
-    stamp = min(effective, ms_to_hlc(proposal.wall_ms))
-    exists = facts_pb2.Existence(
+    change = max(lost_writes, key=lambda write: rank(existence_key, write))
+    # The new event gets the current term. Demote it if the deletion came from a later term than the update.
+    demoted = rank(existence_key, change).term < max(
+        rank(existence_key, deletion).term for deletion in deletions
+    )
+    # The writer's clock may have been ahead, and the timestamp cap may not have arrived yet.
+    effective_stamp = proposal.state.effective_stamp(existence_key, change)
+    stamp = min(effective_stamp, ms_to_hlc(proposal.wall_ms))
+    record = facts_pb2.Existence(
         exists=True,
-        reason="it was changed at the same time",
+        reason="updated concurrently with its deletion",
         yields=change.aspect.options.deletion == aspect_pb2.DELETION_WINS,
     )
-    exists.time.FromMilliseconds(hlc_to_ms(stamp))
+    record.time.FromMilliseconds(hlc_to_ms(stamp))
     proposal.write(
-        *existence,
-        exists,
+        *existence_key,
+        record,
         principal=change.principal,
         unconfirmed=demoted or change.unconfirmed,
         last_write_wins=not demoted and change.last_write_wins,

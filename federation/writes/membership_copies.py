@@ -1,12 +1,12 @@
-"""Keeps a second copy of membership decisions and revocations, and reinstates the ones that a restore has lost.
+"""Keeps a second copy of membership decisions and revocations, and reinstates those that a restore has lost.
 
 A decision about a domain is stored in that domain's streams, which its siblings never receive. After the parent is
 restored, the only controller that could return a revocation may therefore be the revoked one.
 
-So a controller also writes each decision, encrypted with a key that only it has, into its own domain's control stream.
-Its parent and all its children replicate that stream, and any of them returns it after a restore. They can neither
-read nor forge a copy. When a copy returns without its original, the controller writes the decision again as an
-ordinary fact, so that no other code needs to know about copies.
+To prevent this, a controller also writes each decision to its own domain's control stream, encrypted with a key that
+only it has. Its parent and all its children replicate that stream, and any of them can return it after a restore. They
+can neither read nor forge a copy. When a copy returns without its original, the controller writes the decision again as
+an ordinary record, so that no other code needs to know about copies.
 
 Only decisions that withdraw trust are reinstated. A lost join is merely reported, because the peer that returned it may
 have missed, or may be withholding, the retirement that followed.
@@ -37,7 +37,7 @@ from souverix.v1 import authority_pb2
 
 _COPIES = "membership-copies"
 
-#: The copies and the aspects that are copied, each with the collection of its subjects.
+#: The subject collection for the copies and for each copied aspect.
 _COLLECTIONS: dict[Aspect, str] = {
     MEMBERSHIP_COPY: _COPIES,
     AUTHORITY: "domains",
@@ -67,7 +67,7 @@ class Cipher(Protocol):
         """Returns the plaintext, or None if `ciphertext` was not created with one of the keys."""
 
 
-class Decision(NamedTuple):
+class MembershipDecision(NamedTuple):
     """A membership decision or a revocation."""
 
     key: Key
@@ -75,7 +75,7 @@ class Decision(NamedTuple):
 
 
 class MembershipCopies:
-    """Tracks what the controller of `own_domain` still has to copy or reinstate. Call `note` after every commit."""
+    """Tracks the decisions that still need to be copied or reinstated. Call `on_commit` after every commit."""
 
     def __init__(self, state: FederationState, own_domain: str, cipher: Cipher) -> None:
         self._state = state
@@ -86,7 +86,7 @@ class MembershipCopies:
         #: The keys that may need a write, as an ordered set.
         self._pending: dict[Key, None] = {}
         #: Decisions about domains that are missing from the tree, by the key of their copy.
-        self._orphans: dict[Key, Decision] = {}
+        self._orphans: dict[Key, MembershipDecision] = {}
 
     def note(self, applied: Applied) -> None:
         """Queues the decisions and copies that a commit has changed.
@@ -106,13 +106,13 @@ class MembershipCopies:
                     self._pending[copy] = None
 
     def has_work(self) -> bool:
-        """Returns whether `write_due` must be called. Until then, the state may trust a revoked controller."""
+        """Returns whether `write_pending` must be called. Until then, the state may trust a revoked controller."""
         return bool(self._due() or self._pending)
 
-    def write_due(self, proposal: Proposal) -> list[Decision]:
-        """Drafts a batch of copies and lost decisions in `proposal`, and returns the reinstated decisions.
+    def write_due(self, proposal: Proposal) -> list[MembershipDecision]:
+        """Writes a batch of copies and lost decisions to `proposal`, and returns the reinstated decisions.
 
-        Raises the errors of `Proposal.write`.
+        Errors from `Proposal.write` are propagated.
         """
         reinstated = []
         for key, decisions in self._due().items():
@@ -127,12 +127,12 @@ class MembershipCopies:
         return reinstated
 
     def lost_members(self) -> list[authority_pb2.AuthorityRecord]:
-        """Returns the records of the domains whose join a restore has lost. Complete once `has_work` is false."""
+        """Returns the authority records of domains whose join was lost. Complete once `has_work` is false."""
         joins = (write for key, write in self._orphans.values() if key.aspect == AUTHORITY)
         records = {record.domain: record for record in map(Write.body, joins)}
         return [records[d] for d in sorted(records) if not self._state.authority.record_of(d)]
 
-    def _due(self) -> dict[Key, list[Decision]]:
+    def _due(self) -> dict[Key, list[MembershipDecision]]:
         """Examines a batch of pending keys. A key stays pending until the state shows that its write is committed."""
         if not self._is_loaded:
             self._is_loaded = True
@@ -141,14 +141,14 @@ class MembershipCopies:
                 for aspect, collection in _COLLECTIONS.items()
                 for domain, subject in self._state.subjects_everywhere(collection)
             }
-        due = {}
+        batch = {}
         for key in list(islice(self._pending, BATCH_SIZE)):
             find = self._lost if key.aspect == MEMBERSHIP_COPY else self._uncopied
             if decisions := find(key):
-                due[key] = decisions
+                batch[key] = decisions
             else:
                 del self._pending[key]
-        return due
+        return batch
 
     def _is_below(self, domain: str) -> bool:
         return self._own_domain in (self._state.authority.path_of(domain) or ())[:-1]
@@ -161,7 +161,7 @@ class MembershipCopies:
 
     # Copying.
 
-    def _uncopied(self, key: Key) -> list[Decision]:
+    def _uncopied(self, key: Key) -> list[MembershipDecision]:
         """Returns the values of `key` that need a copy.
 
         Downstream controllers copy their own decisions. Copying them here would let one zone flood its siblings.
@@ -170,7 +170,7 @@ class MembershipCopies:
             return []
         state = self._state
         return [
-            Decision(key, write)
+            MembershipDecision(key, write)
             for write in state.siblings(key)
             if write.origin.controller in state.authority.controllers_above(self._own_domain)
             and len(write.raw) <= MAX_DECISION_BYTES
@@ -178,7 +178,7 @@ class MembershipCopies:
             and not any(map(state.siblings, self._copy_keys(key, write.stamp)))
         ]
 
-    def _copy(self, proposal: Proposal, decision: Decision) -> None:
+    def _copy(self, proposal: Proposal, decision: MembershipDecision) -> None:
         key, write = decision
         content = event_pb2.MembershipCopy.Content(
             domain=key.domain, dot=dot_to_message(write.dot), event=write.raw
@@ -191,26 +191,28 @@ class MembershipCopies:
 
     # Reinstating.
 
-    def _lost(self, copy: Key) -> list[Decision]:
-        """Returns the decisions to reinstate because of a copy."""
+    def _lost(self, copy: Key) -> list[MembershipDecision]:
+        """Returns the lost decisions that must be reinstated from `copy`."""
         self._orphans.pop(copy, None)
         decision = self._read(copy)
-        if decision is None or _is_void(self._state, decision):
+        if decision is None or _is_invalidated(self._state, decision):
             return []
         domain, _, aspect = decision.key
         if self._state.authority.path_of(domain) is not None:
-            is_due = aspect != AUTHORITY and self._is_below(domain)
+            can_reinstate = aspect != AUTHORITY and self._is_below(domain)
             return (
-                [decision] if is_due and _is_lost(self._state, self._own_domain, decision) else []
+                [decision]
+                if can_reinstate and _is_lost(self._state, self._own_domain, decision)
+                else []
             )
         self._orphans[copy] = decision
         # A domain that joined and was retired after the backup returns as retired. This keeps its ID reserved, and
         # keeps the domain keys that it knew out of use.
-        if aspect == RETIREMENT and (joined := self._lost_join(domain)):
-            return [joined, decision]
+        if aspect == RETIREMENT and (join_decision := self._lost_join(domain)):
+            return [join_decision, decision]
         return []
 
-    def _lost_join(self, domain: str) -> Decision | None:
+    def _lost_join(self, domain: str) -> MembershipDecision | None:
         """Returns the copied authority record of an unknown domain, provided that its parent is known."""
         tree = self._state.authority
         for decision in filter(None, map(self._read, self._copy_keys(authority_key(domain)))):
@@ -218,7 +220,7 @@ class MembershipCopies:
                 return decision
         return None
 
-    def _read(self, copy: Key) -> Decision | None:
+    def _read(self, copy: Key) -> MembershipDecision | None:
         """Decrypts a copy. Returns None if there is none, or if this controller did not create it."""
         body = copy.read(self._state) if copy.domain == self._own_domain else None
         plaintext = None if body is None else self._cipher.decrypt(body.ciphertext)
@@ -227,7 +229,7 @@ class MembershipCopies:
         content = event_pb2.MembershipCopy.Content.FromString(plaintext)
         origin = Origin(content.dot.controller, content.dot.incarnation)
         write = self._state.decoder.decode_stored(origin, content.dot.sequence, content.event)
-        return write and Decision(Key(content.domain, write.subject, write.aspect), write)
+        return write and MembershipDecision(Key(content.domain, write.subject, write.aspect), write)
 
 
 def _is_decision(write: Write) -> bool:
@@ -237,14 +239,14 @@ def _is_decision(write: Write) -> bool:
     return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
 
 
-def _is_void(state: FederationState, decision: Decision) -> bool:
-    """Returns whether a decision was voided when its writer was revoked."""
+def _is_invalidated(state: FederationState, decision: MembershipDecision) -> bool:
+    """Returns whether a decision was invalidated by the revocation of its writer."""
     key, write = decision
     limit = state.limit(StreamId(key.domain, write.origin, Lane.CONTROL))
     return limit is not None and write.sequence > limit.last
 
 
-def _is_lost(state: FederationState, own_domain: str, decision: Decision) -> bool:
+def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecision) -> bool:
     """Returns whether the state has neither a decision nor a write that supersedes it."""
     key, write = decision
     values = state.siblings(key)
@@ -252,15 +254,15 @@ def _is_lost(state: FederationState, own_domain: str, decision: Decision) -> boo
         # A downstream controller can forge a value with the same timestamp.
         trusted = state.authority.controllers_above(own_domain)
         return all(
-            each.stamp != write.stamp for each in values if each.origin.controller in trusted
+            value.stamp != write.stamp for value in values if value.origin.controller in trusted
         )
-    if any(each.stamp == write.stamp or covers(each.context, write.dot) for each in values):
+    if any(value.stamp == write.stamp or covers(value.context, write.dot) for value in values):
         return False
     return not is_preempted(state, key, Origin(state.controller, state.own_incarnation()))
 
 
-def _reinstate(proposal: Proposal, decision: Decision) -> None:
-    """Drafts a decision with its original author and timestamp, so that it does not override a later one."""
+def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:
+    """Rewrites a decision with its original author and timestamp, so that it does not override a later one."""
     key, write = decision
     context = join([(write.context, write.dot)])
     proposal.write(

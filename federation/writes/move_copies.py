@@ -1,8 +1,9 @@
-"""Copies the nodes and the declarations of a moved domain to its successor.
+"""Copies a moved domain's nodes and declarations (policies and other domain resources) to its successor.
 
-Nodes move as `federation.writes.placement` says. Declarations are copied in the same way: each concurrent value with
-its timestamp and its principal. Controllers above the source may write there before they hear of the move. So the
-coordinator copies until they have confirmed its end. A late copy is concurrent with what its writer had not seen.
+Nodes are moved as described in `federation.writes.placement`. Declarations are copied in the same way: every concurrent
+value keeps its timestamp and principal. Upstream controllers may write to the source before they learn of the move, so
+the coordinator keeps copying until they confirm that they have stopped. A late copy is concurrent with any values that
+its writer had not seen.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.moves import is_before_cutoff, reply_key, stream_name
 from federation.state.state import FederationState
-from federation.writes.domains import strategy_of
-from federation.writes.node_chains import Winners
-from federation.writes.placement import carry, is_outranked, move_node, seen_in
+from federation.writes.domains import effective_conflict_strategy
+from federation.writes.node_chains import ValueReader
+from federation.writes.placement import copy_write, is_outranked, move_node, translate_context
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
@@ -45,7 +46,7 @@ from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, move_pb2
 
 M = TypeVar("M", bound=Message)
 
-#: What clients declare in a domain, except jobs: their progress belongs to the tree in which they run.
+#: The domain resources that clients declare. Jobs are excluded, because their progress is tied to the old tree.
 _DECLARATIONS: Final = [
     aspect
     for aspect in DECLARED
@@ -54,7 +55,7 @@ _DECLARATIONS: Final = [
     and aspect != JOB
 ]
 
-#: The aspects that are copied. Revocations and enrollments say which certificates of the source may be renewed.
+#: The aspects to copy. Revocations and enrollments determine which of the source's certificates may be renewed.
 COPIED_ASPECTS: Final = frozenset(
     {
         *_DECLARATIONS,
@@ -70,30 +71,32 @@ COPIED_ASPECTS: Final = frozenset(
     }
 )
 
-#: The kinds of subjects that have them.
+#: The subject collections that contain the copied aspects.
 COPIED_KINDS: Final = sorted(
     {aspect.options.write.collection or "domains" for aspect in _DECLARATIONS}
     | {"releases", "revisions", "revocations", "enrollments"}
 )
 
-#: The modes of a node that has a link.
-_LINKED: Final = (
+#: The connectivity modes of a connected node.
+_CONNECTED_MODES: Final = (
     connectivity_pb2.CONNECTIVITY_MODE_LIVE,
     connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
     connectivity_pb2.CONNECTIVITY_MODE_RETURNING,
     connectivity_pb2.CONNECTIVITY_MODE_REPLAYING,
 )
 
-#: A commit takes no further node above this size, in bytes. Calls wait while it is drafted.
-NODES_BYTES: Final = 128 * 1024
+#: Commit size after which no more nodes are added, because other requests wait while a commit is being built.
+MAX_NODE_BATCH_BYTES: Final = 128 * 1024
 
 
-def nodes_left(facts: Winners, move: DomainMove, subjects: Iterable[str]) -> list[str]:
-    """Returns those of some nodes that live in the source. Deleted ones count, so that their ids stay used."""
-    placements = ((each, facts.winner(Key(move.source, each, PLACEMENT))) for each in subjects)
+def nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]) -> list[str]:
+    """Returns the `subjects` that are still in the source, including deleted nodes, whose IDs must stay reserved."""
+    placements = (
+        (subject, reader.winner(Key(move.source, subject, PLACEMENT))) for subject in subjects
+    )
     return [
-        each
-        for each, write in placements
+        subject
+        for subject, write in placements
         if write and write.body().domain == move.source and is_before_cutoff(move, write)
     ]
 
@@ -104,15 +107,16 @@ def move_nodes(
     subjects: Sequence[str],
     reassign: Callable[[Proposal, str, str, str], NodeAssignment | None],
 ) -> Sequence[str]:
-    """Drafts the move of at least one node, and returns the remaining nodes. Raises `WrongState` like `move_node`.
+    """Moves as many nodes as fit in the commit, but at least one, and returns the remaining nodes.
 
-    `reassign` takes a node, the source and the successor, and returns the `assignment` for `move_node`.
+    `reassign` is called with the proposal, node, source and successor, and returns the `assignment` for `move_node`.
+    Raises `WrongState` in the same cases as `move_node`.
     """
-    reason = f"{move.source} has moved below {move.parent}"
-    for done, subject in enumerate(subjects):
-        if done and proposal.size > NODES_BYTES:
-            return subjects[done:]
-        if nodes_left(proposal, move, [subject]):
+    reason = f"domain {move.source} moved under {move.parent}"
+    for index, subject in enumerate(subjects):
+        if index and proposal.size > MAX_NODE_BATCH_BYTES:
+            return subjects[index:]
+        if nodes_to_move(proposal, move, [subject]):
             source, target = move.source, move.successor
             move_node(
                 proposal,
@@ -123,78 +127,90 @@ def move_nodes(
                 reason=reason,
                 assignment=reassign(proposal, subject, source, target),
             )
-            _end_link(proposal, move, subject)
+            _mark_disconnected(proposal, move, subject)
     return ()
 
 
-def _end_link(proposal: Proposal, move: DomainMove, subject: str) -> None:
-    """Drafts that a node which was linked to the source is not linked to the successor."""
+def _mark_disconnected(proposal: Proposal, move: DomainMove, subject: str) -> None:
+    """Marks a node that was connected to the source as disconnected in the successor."""
     key = Key(move.successor, subject, LINK_STATE)
     link = key.read(proposal)
-    if link is None or link.mode not in _LINKED:
+    if link is None or link.mode not in _CONNECTED_MODES:
         return
-    ended = connectivity_pb2.LinkState()
-    ended.CopyFrom(link)
-    ended.mode, ended.previous_mode = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, link.mode
+    new_link = connectivity_pb2.LinkState()
+    new_link.CopyFrom(link)
+    new_link.mode, new_link.previous_mode = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, link.mode
     if link.HasField("sync_interval"):
-        ended.mode = connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
-    ended.reason, ended.evidence = "domain_moved", f"it has not connected to {move.successor} yet"
-    ended.since.FromMilliseconds(proposal.wall_ms)
-    if closed := proposal.winner(reply_key(move.source, move)):
-        ended.last_seen_time.FromMilliseconds(min(hlc_to_ms(closed.stamp), proposal.wall_ms))
-    proposal.write(*key, ended, principal=f"controller:{move.coordinator}")
+        new_link.mode = connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
+    new_link.reason, new_link.evidence = (
+        "domain_moved",
+        f"the node has not connected to {move.successor} yet",
+    )
+    new_link.since.FromMilliseconds(proposal.wall_ms)
+    if source_reply := proposal.winner(reply_key(move.source, move)):
+        new_link.last_seen_time.FromMilliseconds(
+            min(hlc_to_ms(source_reply.stamp), proposal.wall_ms)
+        )
+    proposal.write(*key, new_link, principal=f"controller:{move.coordinator}")
 
 
-def declarations_due(state: FederationState, move: DomainMove) -> list[tuple[Key, Write]]:
-    """Returns the values in the source that are not copied yet, in the order of their streams."""
-    own_existence = Key(move.source, f"domains/{move.source}", EXISTENCE)
-    due = [
+def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple[Key, Write]]:
+    """Returns the source's values that have not been copied yet, in stream order."""
+    source_existence = Key(move.source, f"domains/{move.source}", EXISTENCE)
+    uncopied = [
         (key, write)
         for kind in COPIED_KINDS
         for subject in state.subjects_of(move.source, kind)
         for aspect, siblings in state.table.peek(move.source, subject).items()
-        if aspect in COPIED_ASPECTS and (key := Key(move.source, subject, aspect)) != own_existence
+        if aspect in COPIED_ASPECTS
+        and (key := Key(move.source, subject, aspect)) != source_existence
         for write in siblings
-        if write.sequence > move.copied.get(_stream_of(write), 0) and is_before_cutoff(move, write)
+        if write.sequence > move.copied.get(_stream_key(write), 0) and is_before_cutoff(move, write)
     ]
-    return sorted(due, key=lambda each: (_stream_of(each[1]), each[1].sequence))
+    return sorted(uncopied, key=lambda entry: (_stream_key(entry[1]), entry[1].sequence))
 
 
 def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
-    """Drafts the due copies that fit, notes them in `move.copied`, and returns their number."""
+    """Copies as many declarations as fit, records the progress in `move.copied`, and returns the number copied."""
     state, count = proposal.state, 0
-    for key, write in declarations_due(state, move):
+    for key, write in declarations_to_copy(state, move):
         if count and proposal.full:
             break
-        is_own = key.subject == f"domains/{move.source}"
-        subject = f"domains/{move.successor}" if is_own else key.subject
+        is_domain_record = key.subject == f"domains/{move.source}"
+        subject = f"domains/{move.successor}" if is_domain_record else key.subject
         new_key = Key(move.successor, subject, key.aspect)
-        seen = seen_in(proposal, key, write, new_key)
+        context = translate_context(proposal, key, write, new_key)
         if key.aspect == DOMAIN_SPEC:
-            # The description with which the successor was declared stands for no value of its own.
-            first = [
-                (each.context, each.dot)
-                for each in proposal.siblings(new_key)
-                if each.origin.controller == move.coordinator and not each.context
-                and not each.event().HasField("moved_from")
+            # The successor's initial spec is only a placeholder, so every copy supersedes it.
+            initial_specs = [
+                (sibling.context, sibling.dot)
+                for sibling in proposal.siblings(new_key)
+                if sibling.origin.controller == move.coordinator and not sibling.context
+                and not sibling.event().HasField("moved_from")
             ]  # fmt: skip
-            seen = join([*first, *(((), dot) for dot in seen)])
+            context = join([*initial_specs, *(((), dot) for dot in context)])
         is_late = move.phase != move_pb2.MOVE_PHASE_COPYING
         demoted = is_late or is_outranked(state, key, write, state.siblings(key))
-        carry(
-            proposal, key, write, new_key, seen, demoted=demoted, body=renamed(write.body(), move)
+        copy_write(
+            proposal,
+            key,
+            write,
+            new_key,
+            context,
+            demoted=demoted,
+            body=rewrite_for_successor(write.body(), move),
         )
-        move.copied[_stream_of(write)] = write.sequence
+        move.copied[_stream_key(write)] = write.sequence
         count += 1
     return count
 
 
-def renamed(value: M, move: DomainMove) -> M:
-    """Returns a copy of a value as it is meant in the successor."""
+def rewrite_for_successor(value: M, move: DomainMove) -> M:
+    """Returns a copy of `value` with references to the source and its parent updated for the successor."""
     copy = type(value)()
     copy.CopyFrom(value)
     if isinstance(copy, domain_pb2.DomainSpec):
-        copy.parent, copy.conflict_strategy = move.parent, strategy_of(copy)
+        copy.parent, copy.conflict_strategy = move.parent, effective_conflict_strategy(copy)
         if copy.display_name == move.source:
             copy.display_name = move.successor
     elif isinstance(copy, graph_pb2.RelationshipSpec):
@@ -204,5 +220,5 @@ def renamed(value: M, move: DomainMove) -> M:
     return copy
 
 
-def _stream_of(write: Write) -> str:
+def _stream_key(write: Write) -> str:
     return stream_name(write.origin, write.aspect.lane)

@@ -1,12 +1,13 @@
-"""Moves a domain below another parent (docs/decisions/0125).
+"""Moves a domain under a different parent.
 
-A domain never changes its parent, because terms and certificates contain its path. So the *coordinator*, a controller
-above both parents, creates a *successor* of the *source*. The controller of the source becomes that of the successor.
+A domain cannot change its parent in place, because authority terms and certificates contain its path. Instead, the
+*coordinator*, a controller upstream of both parents, creates a *successor* domain and copies the *source* domain into
+it. The source's controller then becomes the successor's controller. Every step is derived from committed records, so
+any replica can resume an interrupted move.
 
-Each step follows from committed facts. So any replica of any controller continues where another one stopped.
-
-The former parents may write in the source until they hear of its retirement. They are *open writers* until each has
-stated where its streams end. The coordinator copies nothing beyond, so they have no power over the successor.
+The source's former ancestors may keep writing to it until they learn that it is retired. Each remains an *open writer*
+until it has reported where its streams end. The coordinator copies nothing past that cutoff, so former ancestors have
+no control over the successor.
 """
 
 from __future__ import annotations
@@ -33,17 +34,21 @@ from federation.state.names import domains_with_collision
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child, retire_domain
-from federation.writes.move_copies import copy_declarations, declarations_due, renamed
-from federation.writes.placement import common_ancestor, is_settled
-from federation.writes.proposal import Mark, Proposal
+from federation.writes.move_copies import (
+    copy_declarations,
+    declarations_to_copy,
+    rewrite_for_successor,
+)
+from federation.writes.placement import common_ancestor, is_fully_processed
+from federation.writes.proposal import Proposal, Savepoint
 from souverix.internal.v1.facts_pb2 import StreamEnd
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, SourceClosed, WriterEnded
 from souverix.state_machine import Transition, Transitions
 from souverix.v1 import authority_pb2, domain_pb2, move_pb2
 
 
-class Phase(enum.IntEnum):
-    """How far a move has come. The numbers are those of the protocol."""
+class MovePhase(enum.IntEnum):
+    """The phase of a domain move. The values match the protocol."""
 
     ORDERED = move_pb2.MOVE_PHASE_ORDERED
     OFFERED = move_pb2.MOVE_PHASE_OFFERED
@@ -53,59 +58,63 @@ class Phase(enum.IntEnum):
     CANCELLED = move_pb2.MOVE_PHASE_CANCELLED
 
 
-class Trigger(enum.Enum):
-    """What the coordinator has seen."""
+class MoveTrigger(enum.Enum):
+    """A condition that lets the coordinator advance a move."""
 
-    PARENT_OFFERS = "the new parent has answered"
-    SOURCE_CLOSED = "the source has stopped writing, and all its events are here"
-    ALL_COPIED = "all nodes and declarations are copied"
-    SUCCESSOR_SERVES = "the successor's controller has all copies"
-    CANCEL = "an operator gives the move up"
+    PARENT_OFFERS = "the new parent has replied with an offer"
+    SOURCE_CLOSED = "the source has stopped writing, and the coordinator has all its events"
+    ALL_COPIED = "all nodes and declarations have been copied"
+    SUCCESSOR_SERVES = "the successor's controller has received all copied data"
+    CANCEL = "an operator cancels the move"
 
 
-_P, _T = Phase, Trigger
+_P, _T = MovePhase, MoveTrigger
 
-#: All transitions. The missing ones say that there is no way back once the successor exists.
-TRANSITIONS: Final[Transitions[Phase, Trigger]] = {
-    (_P.ORDERED, _T.PARENT_OFFERS): Transition(_P.OFFERED, "the offer is passed on to the source"),
-    (_P.OFFERED, _T.SOURCE_CLOSED): Transition(_P.COPYING, "the successor is declared"),
-    (_P.COPYING, _T.ALL_COPIED): Transition(_P.COPIED, "the source may give up its log"),
+#: The allowed transitions. A move cannot be cancelled once the successor exists.
+TRANSITIONS: Final[Transitions[MovePhase, MoveTrigger]] = {
+    (_P.ORDERED, _T.PARENT_OFFERS): Transition(
+        _P.OFFERED, "the new parent's offer is forwarded to the source"
+    ),
+    (_P.OFFERED, _T.SOURCE_CLOSED): Transition(_P.COPYING, "the successor domain is created"),
+    (_P.COPYING, _T.ALL_COPIED): Transition(
+        _P.COPIED, "the source's controller may abandon its log"
+    ),
     (_P.COPIED, _T.SUCCESSOR_SERVES): Transition(_P.DONE, "the source is retired"),
     (_P.ORDERED, _T.CANCEL): Transition(_P.CANCELLED, "nothing has changed yet"),
-    (_P.OFFERED, _T.CANCEL): Transition(_P.CANCELLED, "the source writes again"),
+    (_P.OFFERED, _T.CANCEL): Transition(_P.CANCELLED, "the source resumes accepting writes"),
 }
 
-#: The phases in which a move can take another step.
+#: The non-terminal phases.
 OPEN_PHASES: Final = frozenset(phase for phase, _ in TRANSITIONS)
 
-#: The phases in which the successor exists. What reaches the source in time is copied, also after the end.
+#: The phases in which the successor exists. Writes from before the cutoff are copied even after the move is done.
 COPYING_PHASES: Final = frozenset({_P.COPYING, _P.COPIED, _P.DONE})
 
-#: Most streams whose ends one step records. A writer has a few for each incarnation; a hostile one could make up so
-#: many that the move no longer fits into an event.
+#: Maximum number of stream cutoffs recorded per step. A writer normally has a few streams per incarnation, but a
+#: malicious one could invent enough to push the move record over the event size limit.
 MAX_ENDED_STREAMS: Final = 256
 
-#: The mark of an empty proposal.
-START: Final = Mark(0, 0, 0, 0, closed=False)
+#: The savepoint of an empty proposal.
+PROPOSAL_START: Final = Savepoint(0, 0, 0, 0, closed=False)
 
 
-def led_moves(state: FederationState) -> list[DomainMove]:
+def coordinated_moves(state: FederationState) -> list[DomainMove]:
     """Returns the moves that this controller coordinates."""
     return [move for move in known_moves(state) if move.coordinator == state.controller]
 
 
-def current(state: FederationState, move: DomainMove) -> DomainMove:
-    """Returns a move as it is committed now."""
-    same = (
-        m
-        for m in known_moves(state)
-        if (m.coordinator, m.order_id) == (move.coordinator, move.order_id)
+def reload_move(state: FederationState, move: DomainMove) -> DomainMove:
+    """Returns the latest committed version of `move`, or `move` itself if it is not committed."""
+    matches = (
+        stored
+        for stored in known_moves(state)
+        if (stored.coordinator, stored.order_id) == (move.coordinator, move.order_id)
     )
-    return next(same, move)
+    return next(matches, move)
 
 
-def is_free(state: FederationState, successor: str) -> bool:
-    """Tells whether the ids of a successor and its controller were never used, as far as known here."""
+def is_id_available(state: FederationState, successor: str) -> bool:
+    """Returns whether the successor's domain ID and controller ID are unused, as far as this controller knows."""
     return not (
         state.authority.path_of(successor)
         or domains_with_collision(state, f"domains/{successor}")
@@ -113,34 +122,34 @@ def is_free(state: FederationState, successor: str) -> bool:
     )
 
 
-def order(proposal: Proposal, move: DomainMove) -> None:
-    """Completes and drafts a new move. Raises `NotFound` if one of its domains is not known here."""
+def start_move(proposal: Proposal, move: DomainMove) -> None:
+    """Fills in the remaining fields of a new move and writes it. Raises `NotFound` if a domain is unknown."""
     table = proposal.state.authority
     move.ancestor = common_ancestor(table, table.records[move.source].parent, move.parent)
     move.coordinator, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
-    # Only the own ids count: a controller below could write the highest one.
-    earlier = [each.order_id for each in led_moves(proposal.state)]
-    move.order_id = max(proposal.wall_ms, max(earlier, default=0) + 1)
+    # Consider only this controller's own IDs, because a downstream controller could write the maximum value.
+    used_ids = [previous_move.order_id for previous_move in coordinated_moves(proposal.state)]
+    move.order_id = max(proposal.wall_ms, max(used_ids, default=0) + 1)
     move.start_time.FromMilliseconds(proposal.wall_ms)
-    _record(proposal, move, move.source, move.parent)
+    _write_move(proposal, move, move.source, move.parent)
 
 
-def trigger_due(state: FederationState, move: DomainMove) -> Trigger | None:
-    """Returns what lets the coordinator take the next step of a move, or None. No node may be left to move."""
+def next_trigger(state: FederationState, move: DomainMove) -> MoveTrigger | None:
+    """Returns the trigger for the move's next step, or None. Call it only when no nodes remain to be moved."""
     match move.phase:
         case _P.ORDERED if read_reply(state, move, move.parent).HasField("offer"):
             return _T.PARENT_OFFERS
-        case _P.OFFERED if has_source(state, move) and can_declare(state, move):
+        case _P.OFFERED if is_source_drained(state, move) and can_declare(state, move):
             return _T.SOURCE_CLOSED
-        case _P.COPYING if not declarations_due(state, move):
+        case _P.COPYING if not declarations_to_copy(state, move):
             return _T.ALL_COPIED
         case _P.COPIED if read_reply(state, move, move.successor).HasField("serves"):
             return _T.SUCCESSOR_SERVES
     return None
 
 
-def has_source(state: FederationState, move: DomainMove) -> bool:
-    """Tells whether the source has stopped writing, and all that it wrote is in effect here."""
+def is_source_drained(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether the source has stopped writing and all its events have been applied locally."""
     reply = read_reply(state, move, move.source)
     return (
         reply.HasField("closed")
@@ -148,95 +157,97 @@ def has_source(state: FederationState, move: DomainMove) -> bool:
             state,
             index_stream_ends(state.authority.controllers_above(move.source)[0], reply.closed.ends),
         )
-        and is_settled(state, move.source)
+        and is_fully_processed(state, move.source)
     )
 
 
 def can_declare(state: FederationState, move: DomainMove) -> bool:
-    """Tells whether the successor's ids are still free, and neither the source nor the new parent is retired."""
+    """Returns whether the successor's IDs are still unused, and neither the source nor the new parent is retired."""
     records = state.authority.records
-    return is_free(state, move.successor) and move.source in records and move.parent in records
+    return (
+        is_id_available(state, move.successor) and move.source in records and move.parent in records
+    )
 
 
-def advance(proposal: Proposal, move: DomainMove, trigger: Trigger) -> None:
-    """Drafts a step of the coordinator, and changes `move`. Raises `WrongState` if the table has no such transition."""
-    transition = TRANSITIONS.get((Phase(move.phase), trigger))
+def advance(proposal: Proposal, move: DomainMove, trigger: MoveTrigger) -> None:
+    """Writes the next step of a move, updating `move` in place. Raises `WrongState` if the transition is invalid."""
+    transition = TRANSITIONS.get((MovePhase(move.phase), trigger))
     if transition is None:
         raise WrongState(
-            f"the move of {move.source} is {Phase(move.phase).name}; it can be cancelled only until {move.successor} "
-            "exists",
+            f"the move of {move.source} is in phase {MovePhase(move.phase).name}; a move can be cancelled "
+            f"only before its successor domain {move.successor} is created",
             domain=move.source,
         )
-    state, others = proposal.state, [move.successor]
+    state, other_domains = proposal.state, [move.successor]
     match trigger:
         case _T.PARENT_OFFERS:
             move.offer.CopyFrom(read_reply(state, move, move.parent).offer)
-            others = []
+            other_domains = []
         case _T.SOURCE_CLOSED:
             _declare_successor(proposal, move)
         case _T.ALL_COPIED:
-            move.ends.extend(_own_ends(proposal, move.successor))
+            move.ends.extend(_local_stream_ends(proposal, move.successor))
         case _T.SUCCESSOR_SERVES:
-            _list_writers(proposal, move)
+            _classify_writers(proposal, move)
         case _T.CANCEL:
-            others = [move.parent]
+            other_domains = [move.parent]
     move.phase = transition.to  # type: ignore[assignment]
-    _record(proposal, move, move.source, *others)
+    _write_move(proposal, move, move.source, *other_domains)
     if trigger is _T.SUCCESSOR_SERVES:
         _retire_source(proposal, move)
 
 
-def is_due(state: FederationState, move: DomainMove) -> bool:
-    """Tells whether `coordinate` would draft something."""
+def has_pending_work(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether `coordinate` has anything to write for this move."""
     return bool(
-        trigger_due(state, move)
-        or (Phase(move.phase) in COPYING_PHASES and declarations_due(state, move))
-        or ended_writers(state, move)
+        next_trigger(state, move)
+        or (MovePhase(move.phase) in COPYING_PHASES and declarations_to_copy(state, move))
+        or finished_writers(state, move)
     )
 
 
-def ended_writers(state: FederationState, move: DomainMove) -> list[str]:
-    """Returns the open writers of which nothing more is to come."""
-    return [each for each in move.open_writers if _has_ended(state, move, each)]
+def finished_writers(state: FederationState, move: DomainMove) -> list[str]:
+    """Returns the open writers from which no more events are expected."""
+    return [writer for writer in move.open_writers if _is_writer_finished(state, move, writer)]
 
 
-def _has_ended(state: FederationState, move: DomainMove, writer: str) -> bool:
+def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -> bool:
     table = state.authority
     domain = table.domain_served_by(writer) or ""
-    answer = read_reply(state, move, domain)
-    if answer.HasField("ended") and has_applied(
-        state, index_stream_ends(writer, answer.ended.ends)
+    writer_reply = read_reply(state, move, domain)
+    if writer_reply.HasField("ended") and has_applied(
+        state, index_stream_ends(writer, writer_reply.ended.ends)
     ):
         return True
-    # If it was retired further down, a controller between may still hold events of it.
+    # A retired writer is finished only if no intermediate controller could still have its events.
     retirement = find_retirement(state, domain)
     return (
         retirement is not None
         and table.controllers_above(retirement.domain)[1:2] == (move.coordinator,)
-        and is_settled(state, move.source)
+        and is_fully_processed(state, move.source)
     )
 
 
-def end_writers(proposal: Proposal, move: DomainMove, writers: Collection[str]) -> None:
-    """Drafts that nothing more is copied of some open writers than what is in effect here, and changes `move`."""
-    move.open_writers[:] = [each for each in move.open_writers if each not in writers]
-    _note_ends(proposal.state, move, writers)
-    _record(proposal, move, move.source, move.successor)
+def close_writers(proposal: Proposal, move: DomainMove, writers: Collection[str]) -> None:
+    """Sets the cutoff for `writers` at their locally applied positions, and writes the updated `move`."""
+    move.open_writers[:] = [writer for writer in move.open_writers if writer not in writers]
+    _record_cutoffs(proposal.state, move, writers)
+    _write_move(proposal, move, move.source, move.successor)
 
 
-def _list_writers(proposal: Proposal, move: DomainMove) -> None:
+def _classify_writers(proposal: Proposal, move: DomainMove) -> None:
     state = proposal.state
-    above, lasting = (
+    old_ancestors, new_ancestors = (
         state.authority.controllers_above(d)[1:] for d in (move.source, move.successor)
     )
     move.end_time.FromMilliseconds(proposal.wall_ms)
-    move.open_writers[:] = [each for each in above if each not in lasting]
-    move.lasting_writers[:] = [each for each in above if each in lasting]
+    move.open_writers[:] = [writer for writer in old_ancestors if writer not in new_ancestors]
+    move.lasting_writers[:] = [writer for writer in old_ancestors if writer in new_ancestors]
     writers = {stream.origin.controller for stream in state.streams if stream.domain == move.source}
-    _note_ends(state, move, writers.difference(above))
+    _record_cutoffs(state, move, writers.difference(old_ancestors))
 
 
-def _note_ends(state: FederationState, move: DomainMove, writers: Collection[str]) -> None:
+def _record_cutoffs(state: FederationState, move: DomainMove, writers: Collection[str]) -> None:
     streams = [
         s
         for s in state.streams
@@ -247,39 +258,41 @@ def _note_ends(state: FederationState, move: DomainMove, writers: Collection[str
 
 
 def coordinate(proposal: Proposal, move: DomainMove) -> DomainMove | None:
-    """Drafts what the coordinator has to do once no node is left to move: copies of declarations, or else the next
-    step, or else the end of open writers.
+    """Performs the coordinator's next action, once no nodes remain to be moved.
 
-    Returns the move after a step or an end, or None.
+    In order of priority, it copies declarations, advances the phase, or closes finished writers. Returns the updated
+    move in the last two cases, and None otherwise.
     """
-    move = current(proposal.state, move)
-    if Phase(move.phase) in COPYING_PHASES and copy_declarations(proposal, move):
-        _record(proposal, move, move.successor)
-    elif trigger := trigger_due(proposal.state, move):
+    move = reload_move(proposal.state, move)
+    if MovePhase(move.phase) in COPYING_PHASES and copy_declarations(proposal, move):
+        _write_move(proposal, move, move.successor)
+    elif trigger := next_trigger(proposal.state, move):
         advance(proposal, move, trigger)
         return move
-    elif writers := ended_writers(proposal.state, move):
-        end_writers(proposal, move, writers)
+    elif writers := finished_writers(proposal.state, move):
+        close_writers(proposal, move, writers)
         return move
     return None
 
 
-def reply(proposal: Proposal, move: DomainMove, answer: MoveReply) -> None:
-    """Drafts this controller's answer to a move. Nothing follows in its commit."""
-    me = proposal.identity
+def write_reply(proposal: Proposal, move: DomainMove, answer: MoveReply) -> None:
+    """Writes this controller's reply to a move, and closes the proposal to further requests."""
+    identity = proposal.identity
     answer.order_id = move.order_id
-    proposal.write(*reply_key(me.domain, move), answer, principal=f"controller:{me.controller}")
+    proposal.write(
+        *reply_key(identity.domain, move), answer, principal=f"controller:{identity.controller}"
+    )
     proposal.close()
 
 
-def close(proposal: Proposal, move: DomainMove, public_key: bytes) -> None:
-    """Drafts the last event of the source's controller."""
-    closed = SourceClosed(public_key=public_key, ends=_own_ends(proposal))
-    reply(proposal, move, MoveReply(closed=closed))
+def close_source(proposal: Proposal, move: DomainMove, public_key: bytes) -> None:
+    """Writes the source controller's final event, which contains its stream ends and the successor's public key."""
+    closed = SourceClosed(public_key=public_key, ends=_local_stream_ends(proposal))
+    write_reply(proposal, move, MoveReply(closed=closed))
 
 
-def owes_end(state: FederationState, move: DomainMove, domain: str) -> bool:
-    """Tells whether this controller, which serves `domain`, is an open writer that must state its end now."""
+def must_report_cutoff(state: FederationState, move: DomainMove, domain: str) -> bool:
+    """Returns whether this controller, which serves `domain`, is an open writer that must report its cutoff."""
     return (
         state.controller in move.open_writers
         and move.source in state.authority.retired
@@ -287,21 +300,24 @@ def owes_end(state: FederationState, move: DomainMove, domain: str) -> bool:
     )
 
 
-def state_end(proposal: Proposal, move: DomainMove) -> None:
-    """Drafts where the streams of an open writer end. It takes no writes for a domain that it knows as retired."""
-    if owes_end(proposal.state, move, proposal.identity.domain):
-        ends = _own_ends(proposal, move.source)
-        reply(proposal, move, MoveReply(ended=WriterEnded(ends=ends)))
+def report_cutoff(proposal: Proposal, move: DomainMove) -> None:
+    """Reports where this controller's streams in the retired source end, unless it has already done so."""
+    if must_report_cutoff(proposal.state, move, proposal.identity.domain):
+        ends = _local_stream_ends(proposal, move.source)
+        write_reply(proposal, move, MoveReply(ended=WriterEnded(ends=ends)))
 
 
-def _own_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
-    """Returns where the streams of this controller end, with its drafts: all, or those with a domain's facts."""
-    last: dict[StreamId, int] = {
-        stream: held.applied
-        for stream, held in proposal.state.streams.items()
-        if stream.origin.controller == proposal.identity.controller and held.applied
+def _local_stream_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
+    """Returns the ends of this controller's streams, including uncommitted writes.
+
+    If `domain` is given, only that domain's non-audit streams are included.
+    """
+    last_sequences: dict[StreamId, int] = {
+        stream: stream_state.applied
+        for stream, stream_state in proposal.state.streams.items()
+        if stream.origin.controller == proposal.identity.controller and stream_state.applied
     }
-    last |= {s: write.sequence for s, write in proposal.drafts_since(START)}
+    last_sequences |= {s: write.sequence for s, write in proposal.drafts_since(PROPOSAL_START)}
     return [
         StreamEnd(
             domain=stream.domain,
@@ -309,50 +325,52 @@ def _own_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
             lane=stream.lane,  # type: ignore[arg-type]
             last_sequence=sequence,
         )
-        for stream, sequence in sorted(last.items())
+        for stream, sequence in sorted(last_sequences.items())
         if not domain or (stream.domain == domain and stream.lane is not Lane.AUDIT)
     ]
 
 
-def _record(proposal: Proposal, move: DomainMove, *domains: str) -> None:
-    """Drafts a move in some of its domains. What another coordinator has written under the same key stays."""
+def _write_move(proposal: Proposal, move: DomainMove, *domains: str) -> None:
+    """Writes the move record to `domains`, without superseding records from other coordinators."""
     for domain in domains:
         if domain == proposal.identity.domain:
-            continue  # The coordinator is the new parent itself, and reads the move in the source.
+            continue  # The coordinator is also the new parent, and reads the source's copy.
         move.domain, key = domain, move_key(domain, move)
-        own = tuple(w for w in proposal.siblings(key) if w.origin.controller == move.coordinator)
-        proposal.write(*key, move, principal=move.principal, context=context_after(own))
+        own_writes = tuple(
+            w for w in proposal.siblings(key) if w.origin.controller == move.coordinator
+        )
+        proposal.write(*key, move, principal=move.principal, context=context_after(own_writes))
 
 
 def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     table = proposal.state.authority
     source, controller = table.records[move.source], controller_id_for_domain(move.successor)
-    master = source.master_of_record
-    if master == source.controller:
-        master = controller
-    elif master not in table.controllers_above(move.parent):
-        master = move.offer.controller
+    master_of_record = source.master_of_record
+    if master_of_record == source.controller:
+        master_of_record = controller
+    elif master_of_record not in table.controllers_above(move.parent):
+        master_of_record = move.offer.controller
     spec = DOMAIN_SPEC.read(proposal.state, move.source, f"domains/{move.source}")
     declaration = DomainDeclaration(
         domain=move.successor,
-        spec=renamed(spec or domain_pb2.DomainSpec(), move),
-        master_of_record=master,
+        spec=rewrite_for_successor(spec or domain_pb2.DomainSpec(), move),
+        master_of_record=master_of_record,
         level=source.level,
         controller=controller,
         public_key=read_reply(proposal.state, move, move.source).closed.public_key,
         autonomy=source.autonomy,
         sync=source.sync,
-        reason=f"succeeds {move.source}",
+        reason=f"successor of {move.source}",
     )
     write = partial(proposal.write, principal=move.principal)
-    authorities = move.offer.certificates[:1]
-    declare_child(write, declaration, authorities, table.term_of(move.parent), proposal.wall_ms)
+    ca_certificates = move.offer.certificates[:1]
+    declare_child(write, declaration, ca_certificates, table.term_of(move.parent), proposal.wall_ms)
 
 
 def _retire_source(proposal: Proposal, move: DomainMove) -> None:
     retirement = authority_pb2.Retirement(
         domain=move.source,
-        reason=move.reason or f"moved below {move.parent}",
+        reason=move.reason or f"moved under {move.parent}",
         principal=move.principal,
         successor=move.successor,
     )

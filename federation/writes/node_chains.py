@@ -1,10 +1,12 @@
-"""Decides which node an id means, and where that node lives.
+"""Resolves a node ID to a node and its current domain.
 
-Each move writes a placement into the old and the new domain. So the placements of one node form a *chain* of domains,
-in which the highest epoch counts. Two chains under one id are two nodes. Their epochs say nothing about each other.
+Moving a node writes a placement record to both the old and the new domain. A node's placements therefore link domains
+into a *chain*, in which the highest epoch is current. Two unconnected chains with the same ID are different nodes, and
+their epochs cannot be compared.
 
-The nearest common ancestor gives the id to the node that it knew first, and records that the other one has lost it
-(`federation.state.names`). From there upwards, the id means the owner. In its own subtree, the other node works on.
+The nearest common ancestor awards the ID to the node that it saw first, and writes a collision record for the other
+(`federation.state.names`). From that ancestor upwards, the ID refers to the winner. The losing node keeps working
+within its own subtree.
 """
 
 from __future__ import annotations
@@ -26,33 +28,33 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
 
-#: Size of the cache of decoded placements. Every call about a node needs one. The key is the event's bytes, which never
-#: change. There is room for as many nodes as the store keeps in memory.
+#: Number of decoded placements to cache, matching the number of nodes that the store keeps in memory. Every node
+#: request needs a placement. The cache key is the event's bytes, which are immutable.
 PLACEMENT_CACHE_SIZE = 20_000
 
 
-class Winners(Protocol):
-    """Read access to the current values: of a state, of a proposal, or of a past time."""
+class ValueReader(Protocol):
+    """A source of current values: the state, a proposal or a point-in-time view."""
 
     def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
 
 
-class Chain(NamedTuple):
-    """One node: where it lives, and where it has lived."""
+class PlacementChain(NamedTuple):
+    """One node's current and former domains."""
 
-    #: None if it was moved to a domain that is declined here.
+    #: The node's current domain, or None if it moved to a domain that this controller has declined.
     home: str | None
     epoch: int
-    #: The domains that hold a placement of it.
+    #: The domains that have a placement record for the node.
     domains: tuple[str, ...]
-    #: The number of them that say that it lives there. More than one: it was moved twice at once, or a move has arrived
-    #: only in part. None: it has left the domains that are known here.
+    #: The number of those domains that claim to be the node's current domain. It exceeds 1 after concurrent moves or a
+    #: partially replicated move, and is 0 if the node has left all known domains.
     claims: int
 
 
-class _Placed(NamedTuple):
-    """The parts of a placement that decide."""
+class _PlacementFields(NamedTuple):
+    """The fields of a placement record that are needed to resolve chains."""
 
     epoch: int
     domain: str
@@ -60,38 +62,46 @@ class _Placed(NamedTuple):
     chain_id: str
 
 
-def chains_of(
-    state: FederationState, facts: Winners, subject: str, domains: Sequence[str], within: str = ""
-) -> list[Chain]:
-    """Returns the nodes with an id that have placements in some domains. The first is the one that the id means here,
-    or in the subtree `within`.
+def find_placement_chains(
+    state: FederationState,
+    reader: ValueReader,
+    subject: str,
+    domains: Sequence[str],
+    within: str = "",
+) -> list[PlacementChain]:
+    """Returns one chain for each distinct node named `subject` that has placements in `domains`.
+
+    The first chain is the node that the ID refers to on this controller, or in the subtree `within` if given.
     """
     placements = {
         domain: write
         for domain in domains
-        if (write := facts.winner(as_key((domain, subject, PLACEMENT)))) is not None
+        if (write := reader.winner(as_key((domain, subject, PLACEMENT)))) is not None
     }
     if len(placements) == 1:
         [(domain, write)] = placements.items()
-        if (placed := _placed(write.raw)).domain == domain:
-            return [Chain(domain, placed.epoch, (domain,), 1)]
-    chains = [_chain(state, placements, linked) for linked in _linked(state, placements)]
+        if (placement := _decode_placement(write.raw)).domain == domain:
+            return [PlacementChain(domain, placement.epoch, (domain,), 1)]
+    chains = [
+        _build_chain(state, placements, group)
+        for group in _group_connected_domains(state, placements)
+    ]
     if len(chains) > 1:
-        chains.sort(key=functools.partial(_rank, state, subject, within))
+        chains.sort(key=functools.partial(_ownership_sort_key, state, subject, within))
     return chains
 
 
 @functools.lru_cache(maxsize=PLACEMENT_CACHE_SIZE)
-def _placed(raw: bytes) -> _Placed:
+def _decode_placement(raw: bytes) -> _PlacementFields:
     body = event_pb2.Event.FromString(raw).placement
-    return _Placed(body.epoch, body.domain, body.moved_from_domain, body.chain_id)
+    return _PlacementFields(body.epoch, body.domain, body.moved_from_domain, body.chain_id)
 
 
-def _is_meant(state: FederationState, write: Write, domain: str) -> bool:
-    """Tells whether the domain that a placement names is the one that has this id here.
+def _is_valid_reference(state: FederationState, write: Write, domain: str) -> bool:
+    """Returns whether a placement's reference to `domain` means the domain that has this ID locally.
 
-    Only a controller above both domains moves a node. What another one names is a domain that has lost its id, or a
-    lie.
+    Only a controller with both domains in its subtree can move a node. A reference by any other controller is either
+    forged or means a domain that lost an ID collision.
     """
     writer = write.origin.controller
     if writer == state.controller:
@@ -101,70 +111,92 @@ def _is_meant(state: FederationState, write: Write, domain: str) -> bool:
     if state.authority.record_of(domain) is not None:
         return has_domain_in_scope(state, writer, domain)
     return any(
-        has_domain_in_scope(state, writer, own) for own in state.keys.domains_of(state.controller)
+        has_domain_in_scope(state, writer, own_domain)
+        for own_domain in state.keys.domains_of(state.controller)
     )
 
 
-def _linked(state: FederationState, placements: dict[str, Write]) -> Iterator[tuple[str, ...]]:
-    """Yields the groups of domains that moves connect."""
+def _group_connected_domains(
+    state: FederationState, placements: dict[str, Write]
+) -> Iterator[tuple[str, ...]]:
+    """Yields the groups of domains that are connected by moves of the node."""
     groups: list[set[str]] = []
     for domain, write in placements.items():
-        placed = _placed(write.raw)
-        mentioned = {placed.domain, placed.moved_from} - {domain, ""}
-        group = {domain, *(each for each in mentioned if _is_meant(state, write, each))}
-        touched = [other for other in groups if other & group]
-        groups = [other for other in groups if not other & group] + [group.union(*touched)]
+        placement = _decode_placement(write.raw)
+        referenced_domains = {placement.domain, placement.moved_from} - {domain, ""}
+        group = {
+            domain,
+            *(
+                candidate
+                for candidate in referenced_domains
+                if _is_valid_reference(state, write, candidate)
+            ),
+        }
+        overlapping = [other for other in groups if other & group]
+        groups = [other for other in groups if not other & group] + [group.union(*overlapping)]
     for group in groups:
         yield tuple(domain for domain in placements if domain in group)
 
 
-def _chain(state: FederationState, placements: dict[str, Write], domains: tuple[str, ...]) -> Chain:
-    """Of equal epochs, the older placement counts. All controllers that know the same placements choose the same."""
-    claims, best = 0, []
+def _build_chain(
+    state: FederationState, placements: dict[str, Write], domains: tuple[str, ...]
+) -> PlacementChain:
+    """Builds a chain from its placements. The highest epoch wins, and the older placement breaks a tie."""
+    claims, candidates = 0, []
     for domain in domains:
         write = placements[domain]
-        epoch, target, *_ = _placed(write.raw)
+        epoch, target, *_ = _decode_placement(write.raw)
         claims += target == domain
-        best.append(
-            (epoch, -write.stamp, target, target == domain or _is_meant(state, write, target))
+        candidates.append(
+            (
+                epoch,
+                -write.stamp,
+                target,
+                target == domain or _is_valid_reference(state, write, target),
+            )
         )
-    epoch, _, home, is_meant = max(best)
-    return Chain(home if is_meant else None, epoch, domains, claims)
+    epoch, _, home, is_valid = max(candidates)
+    return PlacementChain(home if is_valid else None, epoch, domains, claims)
 
 
-def _rank(state: FederationState, subject: str, within: str, chain: Chain) -> tuple[object, ...]:
-    """Returns a sort key that puts the owner first.
+def _ownership_sort_key(
+    state: FederationState, subject: str, within: str, chain: PlacementChain
+) -> tuple[object, ...]:
+    """Returns a sort key that puts the node that owns the ID first.
 
-    A node that this controller serves itself comes before those below it, because it has no other place to work in.
+    A node that this controller serves directly sorts before downstream nodes, because no other controller can serve it.
     """
-    me, home = state.controller, chain.home or ""
+    controller, home = state.controller, chain.home or ""
     return (
         bool(within) and not state.authority.is_within(home, within),
-        has_lost(state, subject, chain),
-        not (chain.claims and has_domain_in_scope(state, me, home)),
-        home not in state.authority.domains_represented_by(me),
-        min(_arrival(state, domain, subject) for domain in chain.domains),
+        has_lost_collision(state, subject, chain),
+        not (chain.claims and has_domain_in_scope(state, controller, home)),
+        home not in state.authority.domains_represented_by(controller),
+        min(_first_seen_offset(state, domain, subject) for domain in chain.domains),
         home,
     )
 
 
-def _arrival(state: FederationState, domain: str, subject: str) -> int:
-    """Returns the offset in this log from which on a node is known in a domain. Its existence outlasts its moves."""
+def _first_seen_offset(state: FederationState, domain: str, subject: str) -> int:
+    """Returns the log offset at which a node first appeared in a domain.
+
+    The existence record is included because moves overwrite the placement record.
+    """
     offsets = (
         state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index.offset_of(write.sequence)
         for aspect in (EXISTENCE, PLACEMENT)
         for write in state.siblings(Key(domain, subject, aspect))
     )
-    return min((each for each in offsets if each is not None), default=state.next_offset)
+    return min((offset for offset in offsets if offset is not None), default=state.next_offset)
 
 
-def has_lost(state: FederationState, subject: str, chain: Chain) -> bool:
-    """Tells whether this controller, or one below it, has recorded that a node has lost its id."""
+def has_lost_collision(state: FederationState, subject: str, chain: PlacementChain) -> bool:
+    """Returns whether this or a downstream controller has recorded that the node lost an ID collision."""
     return any(
         has_domain_in_scope(state, writer, chain.home or "")
         and all(
-            has_domain_in_scope(state, state.controller, each)
-            for each in state.keys.domains_of(writer)
+            has_domain_in_scope(state, state.controller, writer_domain)
+            for writer_domain in state.keys.domains_of(writer)
         )
         for domain in domains_with_collision(state, subject)
         if domain in chain.domains
@@ -172,45 +204,46 @@ def has_lost(state: FederationState, subject: str, chain: Chain) -> bool:
     )
 
 
-def clashes_due(state: FederationState, subject: str) -> list[Key]:
-    """Returns the facts that this controller must write, as the nearest common ancestor of two nodes with one id."""
-    me, table = state.controller, state.authority
+def pending_collisions(state: FederationState, subject: str) -> list[Key]:
+    """Returns the keys of the node ID collisions that this controller must record as the nearest common ancestor."""
+    controller, table = state.controller, state.authority
     domains = state.domains_of_subject.get(subject, ())
     claimants = [
         (chain.home, chain)
-        for chain in chains_of(state, state, subject, domains)
-        if chain.home in chain.domains and has_domain_in_scope(state, me, chain.home)
+        for chain in find_placement_chains(state, state, subject, domains)
+        if chain.home in chain.domains and has_domain_in_scope(state, controller, chain.home)
     ]
     if len(claimants) < 2:
         return []
-    (owned_in, owner), *others = claimants
-    if has_lost(state, subject, owner):
+    (owner_domain, owner), *others = claimants
+    if has_lost_collision(state, subject, owner):
         return []
-    above_owner = table.controllers_above(owned_in)
+    owner_controllers = table.controllers_above(owner_domain)
     return [
         collision_key(home, subject)
         for home, chain in others
-        if next((c for c in table.controllers_above(home) if c in above_owner), "") == me
-        and not has_lost(state, subject, chain)
-        # A move between two parts of one chain may be on its way still.
+        if next((c for c in table.controllers_above(home) if c in owner_controllers), "")
+        == controller
+        and not has_lost_collision(state, subject, chain)
+        # Equal chain IDs mean the same node, with a move that has not replicated yet.
         and _chain_ids(state, subject, chain).isdisjoint(_chain_ids(state, subject, owner))
     ]
 
 
-def _chain_ids(state: FederationState, subject: str, chain: Chain) -> set[str]:
+def _chain_ids(state: FederationState, subject: str, chain: PlacementChain) -> set[str]:
     writes = ((d, state.winner(Key(d, subject, PLACEMENT))) for d in chain.domains)
-    return {chain_id_of(domain, write) for domain, write in writes if write is not None}
+    return {placement_chain_id(domain, write) for domain, write in writes if write is not None}
 
 
-def chain_id_of(domain: str, placement: Write) -> str:
-    """Returns the id of the chain of a placement in a domain."""
-    placed = _placed(placement.raw)
-    return placed.chain_id if placed.moved_from else f"{domain}/{placement.stamp}"
+def placement_chain_id(domain: str, placement: Write) -> str:
+    """Returns the ID of the chain that a placement in `domain` belongs to."""
+    fields = _decode_placement(placement.raw)
+    return fields.chain_id if fields.moved_from else f"{domain}/{placement.stamp}"
 
 
-def record_clashes(proposal: Proposal, subject: str) -> None:
-    """Drafts the facts of `clashes_due`."""
-    clash = facts_pb2.NameCollision()
-    clash.time.FromMilliseconds(proposal.wall_ms)
-    for key in clashes_due(proposal.state, subject):
-        proposal.write(*key, clash, principal=f"controller:{proposal.identity.controller}")
+def record_collisions(proposal: Proposal, subject: str) -> None:
+    """Writes a record for each of the node's `pending_collisions`."""
+    collision = facts_pb2.NameCollision()
+    collision.time.FromMilliseconds(proposal.wall_ms)
+    for key in pending_collisions(proposal.state, subject):
+        proposal.write(*key, collision, principal=f"controller:{proposal.identity.controller}")

@@ -1,21 +1,21 @@
 """Moves a node to another domain.
 
-A stream cannot write to another domain. So the common ancestor writes to both domains. For each concurrent value of the
-node, it writes one event into its own stream of the new domain. The event keeps the timestamp, the request and the
-principal. Its context has none of the old domain's event numbers, and `moved_from` names the original event. Both
-domains get the new placement with the next epoch.
+A stream can write only to its own domain, so the common ancestor performs the move by writing to both domains. It
+copies each of the node's concurrent values to the new domain, preserving the timestamp, request and principal. A copy's
+causal context does not refer to the old domain, and its `moved_from` field identifies the original event. Both domains
+get a new placement record with the next epoch.
 
-All events written to the new domain have the same term. Values that ranked lower in the old domain because of their
-term or weight are therefore demoted, so that they do not win in the new domain either: they are marked unconfirmed, and
-not as last-write-wins. The others keep their marks.
+All copies have the same authority term, so a value that lost on term or weight in the old domain could win in the new
+one. To prevent this, such values are *demoted*: they are marked unconfirmed and not last-write-wins. Other values keep
+their flags.
 
-Late writes: a controller that has not seen the move may continue to write under the old key. The controller that moved
-the node finds such writes by their offset. Events that its log received at or after its own placement event were not
-moved. It copies a late write to the new domain with a context of what the writer had seen. So the write is concurrent
-with the other values there. In the same commit it writes the old domain's placement again, so that nothing is copied
-twice. The new domain's master-of-record was not involved, so the copy is demoted.
+A controller that has not seen the move may keep writing to the old domain. The controller that moved the node detects
+these *late writes* by log offset, because they arrived with or after its placement event. It copies each late write
+with a context that reflects what the writer had seen, so the copy is concurrent with newer values. The copy is demoted,
+because the new domain's master-of-record was not involved. The same commit rewrites the old domain's placement record,
+so that nothing is copied twice.
 
-Out of the former domain of a moved site, only those writes are copied that came in time (`federation.writes.moves`).
+If the old domain itself has moved, only writes from before that move's cutoff are copied (`federation.writes.moves`).
 """
 
 from __future__ import annotations
@@ -33,33 +33,34 @@ from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
 from federation.state.moves import find_completed_move, is_before_cutoff
 from federation.state.state import FederationState
-from federation.writes.node_chains import chain_id_of, chains_of
+from federation.writes.node_chains import find_placement_chains, placement_chain_id
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
 
-#: Aspects that move with the node. Its placement is written anew.
-CARRIED_ASPECTS = tuple(
+#: Aspects that are copied when a node moves. The placement is rewritten instead.
+MOVED_ASPECTS = tuple(
     aspect
     for aspect in DECLARED
     if aspect.options.owner == aspect_pb2.OWNER_NODE and aspect != PLACEMENT
 )
 
 
-def common_ancestor(table: AuthorityTable, one: str, other: str) -> str:
-    """Returns the nearest domain that contains both. Raises `NotFound` if the path of one is unknown."""
+def common_ancestor(table: AuthorityTable, first: str, second: str) -> str:
+    """Returns the nearest domain that contains both domains. Raises `NotFound` if either path is unknown."""
     paths = []
-    for domain in (one, other):
+    for domain in (first, second):
         path = table.path_of(domain)
         if path is None:
             raise NotFound(
-                f"the path from the root to domain {domain} is not known here; ask the controller of a domain above",
+                f"this controller does not know the ancestors of domain {domain}; send the request to "
+                "an upstream controller",
                 domain=domain,
             )
         paths.append(path)
-    shared = [a for a, b in zip(*paths, strict=False) if a == b]
-    if not shared:
-        raise NotFound(f"domains {one} and {other} have no common ancestor", domain=other)
-    nearest: str = shared[-1]
+    common_path = [a for a, b in zip(*paths, strict=False) if a == b]
+    if not common_path:
+        raise NotFound(f"domains {first} and {second} have no common ancestor", domain=second)
+    nearest: str = common_path[-1]
     return nearest
 
 
@@ -76,22 +77,26 @@ def move_node(
     reason: str = "",
     assignment: assignment_pb2.NodeAssignment | None = None,
 ) -> facts_pb2.Placement:
-    """Drafts a move at the common ancestor and returns the new placement. Raises `NotFound` if the node has none in the
-    old domain, and `WrongState` while events of that domain wait to take effect here, or if the new domain has another
-    node with its id. `assignment`, if given, is written in the new domain instead of a copy of the old assignment.
+    """Moves a node between domains and returns its new placement. Must run on a common ancestor of both.
+
+    If `assignment` is given, it is written to the new domain instead of a copy of the old assignment.
+
+    Raises:
+        NotFound: If the node has no placement in `old_domain`.
+        WrongState: If `old_domain` has pending events, or `new_domain` has a different node with the same ID.
     """
-    present = proposal.winner(Key(old_domain, subject, PLACEMENT))
-    if present is None:
-        raise NotFound(f"no placement of {subject} in {old_domain} is known here", subject=subject)
-    if not is_settled(proposal.state, old_domain):
+    old_placement = proposal.winner(Key(old_domain, subject, PLACEMENT))
+    if old_placement is None:
+        raise NotFound(f"{subject} not found in domain {old_domain}", subject=subject)
+    if not is_fully_processed(proposal.state, old_domain):
         raise WrongState(
-            f"events of domain {old_domain} wait here for a key or a term; the node can be moved once they are in "
-            "effect",
+            f"cannot move {subject}: events in domain {old_domain} are waiting for a signing key or "
+            "authority term; retry after they have been applied",
             domain=old_domain,
         )
-    _require_no_other(proposal, subject, old_domain, new_domain)
+    _require_no_id_collision(proposal, subject, old_domain, new_domain)
     site_move = find_completed_move(proposal.state, old_domain)
-    for aspect in CARRIED_ASPECTS:
+    for aspect in MOVED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
         siblings = tuple(w for w in proposal.siblings(old_key) if is_before_cutoff(site_move, w))
         if aspect == NODE_ASSIGNMENT and assignment is not None:
@@ -104,17 +109,17 @@ def move_node(
                 unconfirmed=unconfirmed,
             )
         elif siblings:
-            # Values in the new domain from an earlier stay of the node are outdated. The moved values replace them.
+            # If the node was in the new domain before, the copies supersede its stale values there.
             new_key = Key(new_domain, subject, aspect)
-            seen = context_after(proposal.siblings(new_key))
+            context = context_after(proposal.siblings(new_key))
             for sibling in siblings:
                 demoted = is_outranked(proposal.state, old_key, sibling, siblings)
-                carry(proposal, old_key, sibling, new_key, seen, demoted=demoted)
+                copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted)
     placement = facts_pb2.Placement(
         domain=new_domain,
-        epoch=present.body().epoch + 1,
+        epoch=old_placement.body().epoch + 1,
         moved_from_domain=old_domain,
-        chain_id=chain_id_of(old_domain, present),
+        chain_id=placement_chain_id(old_domain, old_placement),
         reason=reason,
     )
     assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
@@ -134,22 +139,26 @@ def move_node(
     return placement
 
 
-def _require_no_other(proposal: Proposal, subject: str, old_domain: str, new_domain: str) -> None:
-    """Raises `WrongState` if another node with this id has lived in the new domain: the two would become one."""
+def _require_no_id_collision(
+    proposal: Proposal, subject: str, old_domain: str, new_domain: str
+) -> None:
+    """Raises `WrongState` if the move would merge the node with a different node that has the same ID."""
     state = proposal.state
-    for chain in chains_of(state, proposal, subject, state.domains_of_subject.get(subject, ())):
+    for chain in find_placement_chains(
+        state, proposal, subject, state.domains_of_subject.get(subject, ())
+    ):
         if chain.claims and new_domain in chain.domains and old_domain not in chain.domains:
             raise WrongState(
-                f"another node with the id of {subject} lives in domain {new_domain}, or has lived there; choose "
-                "another domain",
+                f"cannot move {subject}: a different node with the same ID is or was in domain "
+                f"{new_domain}; choose another domain",
                 domain=new_domain,
             )
 
 
-def moved_away(
+def former_placements(
     state: FederationState, controller: str, subject: str
 ) -> Iterator[tuple[str, Write[facts_pb2.Placement]]]:
-    """Returns the domains out of which this controller moved the node, each with the placement that says so."""
+    """Yields (domain, placement) for each domain that `controller` has moved the node out of."""
     for domain in state.domains_of_subject.get(subject, ()):
         placement = state.winner(Key(domain, subject, PLACEMENT))
         if (
@@ -160,51 +169,65 @@ def moved_away(
             yield domain, placement
 
 
-def late_writes(state: FederationState, controller: str, subject: str) -> list[tuple[Key, Write]]:
-    """Returns writes to domains out of which this controller moved the node, if they are not copied yet."""
-    found = []
-    for domain, placement in moved_away(state, controller, subject):
-        moved_at = _offset(state, domain, Lane.CONTROL, placement)
-        for aspect in CARRIED_ASPECTS:
+def find_late_writes(
+    state: FederationState, controller: str, subject: str
+) -> list[tuple[Key, Write]]:
+    """Returns the uncopied writes that reached the node's former domains after `controller` moved it."""
+    uncopied = []
+    for domain, placement in former_placements(state, controller, subject):
+        move_offset = _commit_offset(state, domain, Lane.CONTROL, placement)
+        for aspect in MOVED_ASPECTS:
             key = Key(domain, subject, aspect)
             for sibling in state.siblings(key):
-                taken_at = _offset(state, domain, aspect.lane, sibling)
-                # In the commit of the move, the mover's own writes were moved. Events received from others were not
-                # seen yet.
-                own = sibling.origin.controller == controller
-                is_late = taken_at > moved_at or (taken_at == moved_at and not own)
+                write_offset = _commit_offset(state, domain, aspect.lane, sibling)
+                # Within the move's own commit, local writes were copied, but received events were not yet visible.
+                is_local = sibling.origin.controller == controller
+                is_late = write_offset > move_offset or (
+                    write_offset == move_offset and not is_local
+                )
                 if is_late and is_before_cutoff(find_completed_move(state, domain), sibling):
-                    found.append((key, sibling))
-    return found
+                    uncopied.append((key, sibling))
+    return uncopied
 
 
-def carry_late_writes(proposal: Proposal, subject: str) -> int:
-    """Drafts copies of a node's late writes in its new domain and returns their number.
+def copy_late_writes(proposal: Proposal, subject: str) -> int:
+    """Copies a node's late writes to its new domain, and returns the number copied.
 
-    Skips domains with events that wait to take effect here. The caller must try again later.
+    Domains with pending events are skipped, so the caller must retry later.
     """
     state, controller = proposal.state, proposal.identity.controller
-    closing = {d: w for d, w in moved_away(state, controller, subject) if is_settled(state, d)}
-    late = [
+    placements = {
+        d: w
+        for d, w in former_placements(state, controller, subject)
+        if is_fully_processed(state, d)
+    }
+    uncopied = [
         (key, write)
-        for key, write in late_writes(state, controller, subject)
-        if key.domain in closing
+        for key, write in find_late_writes(state, controller, subject)
+        if key.domain in placements
     ]
-    for key, write in late:
-        new_key = key._replace(domain=closing[key.domain].body().domain)
-        carry(proposal, key, write, new_key, seen_in(proposal, key, write, new_key), demoted=True)
-    for domain in {key.domain for key, _ in late}:
-        placement = closing[domain]
+    for key, write in uncopied:
+        new_key = key._replace(domain=placements[key.domain].body().domain)
+        copy_write(
+            proposal,
+            key,
+            write,
+            new_key,
+            translate_context(proposal, key, write, new_key),
+            demoted=True,
+        )
+    for domain in {key.domain for key, _ in uncopied}:
+        placement = placements[domain]
         proposal.write(domain, subject, PLACEMENT, placement.body(), principal=placement.principal)
-    return len(late)
+    return len(uncopied)
 
 
-def half_moves(
+def find_partial_moves(
     state: FederationState, controller: str, subject: str
 ) -> list[Write[facts_pb2.Placement]]:
-    """Returns the placements by which this controller moved a node out of a domain that still claims it.
+    """Returns the placements of moves by `controller` that are recorded in the new domain but not in the old one.
 
-    A restored log gets its lost events back from the domains that had received them. The old one may not have.
+    This can happen after a restore, because a log recovers only the events that had reached its peers.
     """
     placements = {
         domain: write
@@ -212,39 +235,45 @@ def half_moves(
         if domain in state.authority.records
         and (write := state.winner(Key(domain, subject, PLACEMENT))) is not None
     }
-    found = []
+    partial_moves = []
     for write in placements.values():
-        left = write.body().moved_from_domain
-        if write.origin.controller == controller and left in placements:
-            claim = placements[left].body()
-            is_same_node = chain_id_of(left, placements[left]) == write.body().chain_id
-            if is_same_node and claim.domain == left and claim.epoch < write.body().epoch:
-                found.append(write)
-    return found
+        old_domain = write.body().moved_from_domain
+        if write.origin.controller == controller and old_domain in placements:
+            old_placement = placements[old_domain].body()
+            is_same_node = (
+                placement_chain_id(old_domain, placements[old_domain]) == write.body().chain_id
+            )
+            if (
+                is_same_node
+                and old_placement.domain == old_domain
+                and old_placement.epoch < write.body().epoch
+            ):
+                partial_moves.append(write)
+    return partial_moves
 
 
-def finish_moves(proposal: Proposal, subject: str) -> None:
-    """Drafts the lost half of each of the `half_moves`, and copies what was written in the old domain since.
+def finish_partial_moves(proposal: Proposal, subject: str) -> None:
+    """Completes the node's partial moves, and copies any later writes from the old domain.
 
-    The offset of the move is lost too, so timestamps tell which writes are late.
+    The move's original log offset is lost, so late writes are identified by timestamp.
     """
-    for move in half_moves(proposal.state, proposal.identity.controller, subject):
+    for move in find_partial_moves(proposal.state, proposal.identity.controller, subject):
         placement = move.body()
-        left = placement.moved_from_domain
-        for aspect in CARRIED_ASPECTS:
-            key, new_key = Key(left, subject, aspect), Key(placement.domain, subject, aspect)
+        old_domain = placement.moved_from_domain
+        for aspect in MOVED_ASPECTS:
+            key, new_key = Key(old_domain, subject, aspect), Key(placement.domain, subject, aspect)
             for write in proposal.siblings(key):
                 if write.stamp > move.stamp:
-                    seen = seen_in(proposal, key, write, new_key)
-                    carry(proposal, key, write, new_key, seen, demoted=True)
-        # With its first timestamp, it yields to a later move that is still to come back.
+                    context = translate_context(proposal, key, write, new_key)
+                    copy_write(proposal, key, write, new_key, context, demoted=True)
+        # Keep the original timestamp, so that a later move that has not been recovered yet still wins.
         proposal.write(
-            left, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp
+            old_domain, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp
         )
 
 
-def is_settled(state: FederationState, domain: str) -> bool:
-    """Tells whether all received events of a domain are in effect or quarantined."""
+def is_fully_processed(state: FederationState, domain: str) -> bool:
+    """Returns whether every received event in the domain is either applied or quarantined."""
     return not any(
         stream_state.waiting and not stream_state.quarantine_reason
         for stream, stream_state in state.streams.items()
@@ -253,23 +282,33 @@ def is_settled(state: FederationState, domain: str) -> bool:
 
 
 def is_outranked(state: FederationState, key: Key, write: Write, siblings: Siblings) -> bool:
-    """Tells whether one of a write's concurrent values has a higher term or weight."""
+    """Returns whether a concurrent write has a higher term or weight than `write`. Timestamps are ignored.
+
+    Args:
+        state: The state that ranks the writes.
+        key: The key that the writes belong to.
+        write: The write to test.
+        siblings: The key's concurrent writes, including `write`.
+    """
     best = max(state.rank(key, sibling) for sibling in siblings)
     term, weight, _ = state.rank(key, write)
     return (term, weight) != (best.term, best.weight)
 
 
-def carry(
+def copy_write(
     proposal: Proposal,
     old_key: Key,
     write: Write,
     new_key: Key,
-    seen: CausalContext,
+    context: CausalContext,
     *,
     demoted: bool,
     body: Message | None = None,
 ) -> None:
-    """Drafts the copy of a write under a key of another domain. `body` replaces its value."""
+    """Copies `write` to `new_key` in another domain, with the given causal context.
+
+    A `demoted` copy loses to other writes in the same term. If `body` is given, it replaces the value.
+    """
     event = write.event()
     report = (event.report_source, event.report_sequence, event.report_paid_until_ms)
     proposal.write(
@@ -281,7 +320,7 @@ def carry(
         unconfirmed=demoted or write.unconfirmed,
         last_write_wins=not demoted and write.last_write_wins,
         report=report if event.report_source else None,
-        # A timestamp cap applies only to streams of the old domain. So use the capped timestamp here.
+        # Use the capped timestamp, because the old domain's caps do not apply to the copy.
         stamp=proposal.state.timestamp_caps.effective_stamp(
             old_key.domain, old_key.aspect.lane, write
         ),
@@ -290,29 +329,35 @@ def carry(
             dot=dot_to_message(write.dot),
             context=[dot_to_message(d) for d in write.context],
         ),
-        context=seen,
+        context=context,
     )
 
 
-def seen_in(proposal: Proposal, old_key: Key, write: Write, new_key: Key) -> CausalContext:
-    """Returns what the writer of a late write had seen of the new key.
+def translate_context(
+    proposal: Proposal, old_key: Key, write: Write, new_key: Key
+) -> CausalContext:
+    """Returns the causal context for the copy of a late write: the copies of the events that its writer had seen.
 
-    These are the events that were copied from events it had seen under the old key.
+    Args:
+        proposal: Provides the current values of `new_key`.
+        old_key: The key in the old domain.
+        write: The late write to `old_key`.
+        new_key: The corresponding key in the new domain.
     """
-    seen = []
+    seen_copies = []
     for sibling in proposal.siblings(new_key):
-        origin = sibling.event().moved_from
-        if origin.domain != old_key.domain:
+        moved_from = sibling.event().moved_from
+        if moved_from.domain != old_key.domain:
             continue
-        for known in write.context:
-            carried = (origin.dot.controller, origin.dot.incarnation)
-            if known.origin == carried and origin.dot.sequence <= known.sequence:
-                seen.append((sibling.context, sibling.dot))
-    return join(seen) if seen else ()
+        for dot in write.context:
+            original_origin = (moved_from.dot.controller, moved_from.dot.incarnation)
+            if dot.origin == original_origin and moved_from.dot.sequence <= dot.sequence:
+                seen_copies.append((sibling.context, sibling.dot))
+    return join(seen_copies) if seen_copies else ()
 
 
-def _offset(state: FederationState, domain: str, lane: Lane, write: Write) -> int:
-    """Returns the offset in this log of the commit that holds a write."""
+def _commit_offset(state: FederationState, domain: str, lane: Lane, write: Write) -> int:
+    """Returns the offset of the commit that contains `write`, or the next offset if it is uncommitted."""
     stream_state = state.streams.get(StreamId(domain, write.origin, lane))
     offset = stream_state.index.offset_of(write.sequence) if stream_state is not None else None
     return offset if offset is not None else state.next_offset

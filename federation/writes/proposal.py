@@ -1,11 +1,11 @@
-"""A proposal is a commit in preparation. It collects local writes and the runs received from peers.
+"""Builds a commit from local writes and from runs received from peers.
 
-Reads go through an overlay on the committed state. The state itself changes only in `State.apply`, after the log has
-the commit.
+A proposal stages changes in an overlay on the committed state, so reads see its earlier writes. The state itself
+changes only in `FederationState.apply`, after the commit is in the log.
 
-A driver opens a proposal and lets each waiting request write or receive through it. The driver takes a mark before each
-request and reverts to the mark if the request is refused. Then it builds the bytes, appends them to the log and applies
-the commit. If the append fails, it drops the proposal with its overlay.
+The driver opens a proposal and runs each queued request against it. It takes a savepoint (`mark`) before each request,
+and reverts to it if the request is rejected. It then builds the commit, appends it to the log and applies it. If the
+append fails, the proposal is discarded.
 """
 
 from __future__ import annotations
@@ -46,24 +46,23 @@ from federation.rules.streams import ReceivedRun, own_stream
 from federation.state.deletions import deletion_context
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
-from federation.writes.domains import KnownStrategies
-from federation.writes.receipt import Head, Receipt, check_received_run
+from federation.writes.domains import ConflictStrategyCache
+from federation.writes.receipt import Receipt, StreamHead, check_received_run
 from federation.writes.run_verification import RunVerification
-from federation.writes.signing_blocked import blocked_reason, key_not_in_force
+from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
 from souverix.internal.v1 import event_pb2, facts_pb2
 
-#: Largest event, in bytes. An event, its run and its commit must fit into one etcd request.
+#: Maximum event size. An event, with its enclosing run and commit, must fit in one etcd request.
 MAX_EVENT_BYTES = 256 * 1024
 
-#: A proposal takes no further request above this size. So the commit stays below the log's limit of 1 MiB, even after
-#: one more run of the largest size.
+#: Size at which a proposal stops accepting requests. The commit then stays below the log's 1 MiB limit, even if the
+#: last request adds a run of the maximum size.
 FULL_BYTES = 448 * 1024
 
-#: Facts after which a commit takes no further request, because the next decisions depend on them.
+#: Aspects that close a proposal to further requests, because later decisions depend on their being applied.
 CLOSING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.closes_commit)
 
-#: Upper estimates of what a commit holds beside its events. Per event: tags and lengths. Per run: the stream's name,
-#: numbers and the seal.
+#: Upper bounds on encoding overhead: tags and lengths per event, and stream ID, sequence numbers and seal per run.
 EVENT_OVERHEAD_BYTES = 8
 RUN_OVERHEAD_BYTES = 384
 
@@ -77,19 +76,19 @@ def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
     That write would have no effect, so a reconciler would repeat it forever.
     """
     sequence = state.received(own_stream(key.domain, origin, key.aspect)) + 1
-    return any(has_seen(each.context, origin, sequence) for each in state.siblings(key))
+    return any(has_seen(sibling.context, origin, sequence) for sibling in state.siblings(key))
 
 
-class Built(NamedTuple):
-    """A finished proposal: the bytes for the log, the message, and the decoded runs for `State.apply`."""
+class BuiltCommit(NamedTuple):
+    """A finished commit: its serialized bytes, its message, and its decoded runs for `FederationState.apply`."""
 
     data: bytes
     commit: event_pb2.Commit
     prepared: dict[tuple[StreamId, int], ReceivedRun]
 
 
-class Mark(NamedTuple):
-    """A point to revert to."""
+class Savepoint(NamedTuple):
+    """A point in a proposal to which `Proposal.revert` can roll back."""
 
     drafts: int
     received: int
@@ -103,27 +102,27 @@ class _Draft(NamedTuple):
     stream: StreamId
     write: Write
     key: Key
-    #: The overlay's values of the key before this draft; None if there were none.
+    #: The key's overlay values before this write, or None if the key was not in the overlay.
     before: Siblings | None
-    #: True for the first draft of a request with an id. Repeats of the request are recognised by it.
+    #: True for the first write of a request that has an ID. That write is used to detect retries.
     is_first: bool
-    #: Where the request began whose audit entry, if any, covers this draft. None for reports, which are not audited,
-    #: and for events that are appended again, which already name their entry.
-    request: Mark | None = None
+    #: The savepoint of the request whose audit entry, if any, covers this write. None for reports, which are not
+    #: audited, and for reappended events, which already refer to their entry.
+    request: Savepoint | None = None
 
 
-class _Received(NamedTuple):
+class _StagedRun(NamedTuple):
     stream: StreamId
     run: event_pb2.Run
-    #: Position of the stream in this proposal before this run; None for the first run, which follows the state.
-    before: Head | None
+    #: The stream's position in this proposal before the run, or None for the stream's first run.
+    before: StreamHead | None
 
 
 class Proposal:
-    """Drafts one commit on top of `state`.
+    """Stages one commit on top of `state`.
 
-    `wall_ms` is the time of this controller's clock, and `parent_ms` that of the linked parent's. Timestamps follow the
-    earlier one. So the parent need not cap each commit of a controller whose clock is ahead.
+    `wall_ms` is the local time, and `parent_ms` is the parent's time if it is connected. Timestamps use the earlier of
+    the two, so that the parent does not have to cap every commit from a controller whose clock is ahead.
     """
 
     def __init__(
@@ -139,7 +138,7 @@ class Proposal:
         self.identity = identity
         self.wall_ms = wall_ms
         self._clock_ms = wall_ms if parent_ms is None else min(wall_ms, parent_ms)
-        #: Size of the commit in bytes, an upper estimate.
+        #: An upper bound on the commit's size in bytes.
         self.size = 0
         self._origin = identity.origin
         self._clock = clock
@@ -147,42 +146,42 @@ class Proposal:
         self._overlay: dict[Key, Siblings] = {}
         self._drafts: list[_Draft] = []
         self._next: dict[StreamId, int] = {}
-        self._received: list[_Received] = []
+        self._received: list[_StagedRun] = []
         self._refused: list[event_pb2.QuarantinedRun] = []
         self._prepared: dict[tuple[StreamId, int], ReceivedRun] = {}
-        self._heads: dict[StreamId, Head] = {}
+        self._heads: dict[StreamId, StreamHead] = {}
         self._requests: dict[tuple[str, str], bytes] = {}
         self._closed = False
-        #: Where the running request began, if the driver tells it.
-        self.request_mark: Mark | None = None
-        #: Repairs the log after it was set back (see `federation.writes.repair`).
+        #: The savepoint at the start of the current request, if the driver has set it.
+        self.request_mark: Savepoint | None = None
+        #: The fork repair actions to include in the commit (see `federation.writes.repair`).
         self.repair = event_pb2.LogRepair()
-        #: Why this controller may write nothing now; empty if it may write.
+        #: The reason why this controller cannot currently write, or empty if it can.
         self.signing_blocked = blocked_reason(
             state, identity.origin, identity.domain, signer.key_id
         )
-        #: Terms that begin with authority records of this commit. Later writes of the commit have seen them.
+        #: Terms started by authority records in this commit, which apply to the commit's later writes.
         self._terms: dict[str, Term] = {}
-        self._strategies = KnownStrategies(state)
+        self._strategies = ConflictStrategyCache(state)
 
     # Reading through the overlay.
 
     @property
     def empty(self) -> bool:
-        """Tells whether there is nothing to append."""
+        """Whether the proposal has nothing to commit."""
         return not (self._drafts or self._received or self._refused or self.repair.ByteSize())
 
     @property
     def full(self) -> bool:
-        """Tells whether further requests should wait for the next commit.
+        """Whether further requests must wait for the next commit.
 
-        This is so if the commit is large, or if it holds a grant or a truncation: later decisions depend on these, and
-        reads through the overlay do not show them.
+        This is the case if the commit is large, or contains a grant or a truncation. Later decisions depend on the
+        effects of those, which are not visible through the overlay.
         """
         return self.size >= FULL_BYTES or self._closed or bool(self.repair.truncations)
 
     def close(self) -> None:
-        """Makes the proposal `full`, because later decisions depend on what it has received."""
+        """Makes further requests wait for the next commit, so that they see this commit's effects."""
         self._closed = True
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
@@ -198,20 +197,20 @@ class Proposal:
         return siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, self.state.rank)
 
     def earlier_request(self, principal: str, request_id: str) -> bytes | None:
-        """Returns the digest of the request with this id, from this commit or remembered, or None for a new one."""
+        """Returns the digest of a staged or committed request with the same principal and ID, or None."""
         request = (principal, request_id)
         return self._requests.get(request, self.state.requests.earlier(request))
 
-    def drafts_since(self, mark: Mark) -> list[tuple[StreamId, Write]]:
-        """Returns the local writes drafted after a mark, in order."""
+    def drafts_since(self, mark: Savepoint) -> list[tuple[StreamId, Write]]:
+        """Returns the local writes staged since the savepoint `mark`, in order."""
         return [(draft.stream, draft.write) for draft in self._drafts[mark.drafts :]]
 
-    def replaced_since(self, mark: Mark) -> dict[Key, Siblings]:
-        """Returns the keys that were written after a mark, in order, each with its values at the mark."""
-        replaced: dict[Key, Siblings] = {}
-        for each in self._drafts[mark.drafts :]:
-            replaced.setdefault(each.key, each.before or self.state.siblings(each.key))
-        return replaced
+    def replaced_since(self, mark: Savepoint) -> dict[Key, Siblings]:
+        """Returns the previous values of the keys written since the savepoint `mark`, in write order."""
+        previous_values: dict[Key, Siblings] = {}
+        for draft in self._drafts[mark.drafts :]:
+            previous_values.setdefault(draft.key, draft.before or self.state.siblings(draft.key))
+        return previous_values
 
     # Local writes.
 
@@ -232,26 +231,39 @@ class Proposal:
         context: CausalContext | None = None,
         last_write_wins: bool | None = None,
     ) -> Write[B]:
-        """Drafts one event, which replaces all current values of its key unless grow-only, and returns the write.
+        """Stages an event and returns it. By default it supersedes the key's values, unless the aspect is grow-only.
 
-        `report` is (source, number) of a node's report. An event moved from another domain keeps its `stamp`. It has
-        seen nothing of the old domain; `context` says what it has seen in the new one. `last_write_wins` is given for
-        an event that stands for an earlier one; others are marked by the domain's committed conflict strategy.
+        Args:
+            domain: The domain to write to.
+            subject: The resource, such as "nodes/edge-7".
+            aspect: The part of the resource to write.
+            body: The new value.
+            principal: The identity on whose behalf the write is made.
+            request_id: The client's idempotency key, if any.
+            request_digest: A digest of the request, used to detect reuse of `request_id`.
+            unconfirmed: Whether the write is made autonomously, in place of the master-of-record.
+            report: For a node report, the event's `report_source`, `report_sequence` and `report_paid_until_ms`.
+            moved_from: The original event, if this is a copy from another domain.
+            stamp: The HLC timestamp. Defaults to the current time.
+            context: The causal context. Defaults to all current values of the key.
+            last_write_wins: Overrides the domain's conflict strategy, for an event that represents an earlier one.
 
-        Raises `KeyNotInForce` if this controller may sign nothing now, `WrongState` if the signing key changes with
-        this commit, and `InvalidWrite` if the event is larger than `MAX_EVENT_BYTES` or nested too deeply.
+        Raises:
+            SigningKeyNotActive: If this controller cannot currently sign events.
+            WrongState: If this commit rotates the signing key.
+            InvalidWrite: If the event exceeds `MAX_EVENT_BYTES` or is nested too deeply.
         """
         if self.signing_blocked:
-            raise key_not_in_force(self.signing_blocked)
+            raise signing_blocked_error(self.signing_blocked)
         if self._changes_key and not (isinstance(body, facts_pb2.KeySuccession) and body.restated):
-            raise WrongState(
-                "the signing key changes with this commit, and nothing may follow in it; retry"
-            )
+            raise WrongState("the controller's signing key is being rotated; retry the request")
         key = as_key((domain, subject, aspect))
         stream = own_stream(domain, self._origin, aspect)
         siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
-        seen = context_after(() if aspect.grow_only else siblings) if context is None else context
-        resolves = self._resolved(key, siblings, seen) if len(siblings) > 1 else ()
+        causal_context = (
+            context_after(() if aspect.grow_only else siblings) if context is None else context
+        )
+        resolves = self._resolved(key, siblings, causal_context) if len(siblings) > 1 else ()
         sequence = self._next.get(stream) or self.state.received(stream) + 1
         term = self._terms.get(domain) or self.state.authority.term_of(domain)
         if stamp is None:
@@ -265,7 +277,7 @@ class Proposal:
             aspect,
             body,
             stamp=stamp,
-            context=seen,
+            context=causal_context,
             term=term,
             request_id=request_id,
             principal=principal,
@@ -280,13 +292,13 @@ class Proposal:
         )
         if len(raw) > MAX_EVENT_BYTES:
             raise InvalidWrite(
-                f"the {aspect} of {subject} is {len(raw)} bytes as an event; at most {MAX_EVENT_BYTES} are allowed: "
-                "keep blobs outside (content-addressed), or split them"
+                f"the {aspect} of {subject} is too large ({len(raw)} bytes, limit {MAX_EVENT_BYTES}); "
+                "split it, or store large content separately and refer to it by digest"
             )
         try:
             event_pb2.Event.FromString(raw)
         except DecodeError as error:
-            # Protobuf limits the depth only when it parses. No replica could apply or replay this event.
+            # Protobuf enforces its depth limit only when parsing, and no replica could apply or replay this event.
             raise InvalidWrite(f"the {aspect} of {subject} is nested too deeply") from error
         write = as_write(
             (
@@ -295,7 +307,7 @@ class Proposal:
                 stamp,
                 subject,
                 aspect,
-                seen,
+                causal_context,
                 term,
                 request_id,
                 principal,
@@ -315,12 +327,12 @@ class Proposal:
         return write
 
     def _is_first(self, write: Write) -> bool:
-        """Tells whether a write is the first one of a request with an id."""
+        """Returns whether this is the first write of a request that has an ID."""
         request = (write.principal, write.request_id)
         return bool(write.request_id) and request not in self._requests
 
     def _put(self, draft: _Draft) -> None:
-        """Adds a draft to its stream."""
+        """Appends a draft to its stream and updates the size estimate."""
         stream, write = draft.stream, draft.write
         if draft.is_first:
             self._requests[(write.principal, write.request_id)] = write.request_digest
@@ -333,7 +345,7 @@ class Proposal:
         self._drafts.append(draft)
 
     def _note_control(self, domain: str, aspect: Aspect, body: Any) -> None:
-        """Remembers facts that later decisions depend on, some of them in this same commit."""
+        """Closes the proposal if the aspect requires it, and tracks any authority term that the write starts."""
         self._closed = self._closed or aspect in CLOSING_ASPECTS
         if aspect == AUTHORITY:
             self._terms[domain] = (*self.state.authority.term_of(body.parent), body.term)
@@ -353,15 +365,16 @@ class Proposal:
         return endorsement
 
     def succeed(self, public_key: bytes, *, principal: str) -> Write:
-        """Drafts the change to another signing key, which is the last event of its commit, and returns the write. The
-        new key signs from the next commit on, once the caller has replaced the signer.
+        """Stages a signing key rotation, which must be the commit's last event, and returns the write.
+
+        The caller must sign with the new key from the next commit on.
         """
         return self._write_succession(public_key, principal)
 
     def restate_successions(self, successors: Sequence[KeyPair]) -> None:
-        """Drafts the key rotations that a restore has lost, oldest first. The last key signs the commit.
+        """Rewrites the key rotations that a restore has lost, oldest first. The last key signs the commit.
 
-        Nothing else may be in the commit. Raises `KeyNotInForce`.
+        The commit must contain nothing else. Raises `SigningKeyNotActive` if this controller cannot sign.
         """
         principal = f"controller:{self.identity.controller}"
         for number, key in enumerate(successors, 1):
@@ -372,9 +385,9 @@ class Proposal:
     def _write_succession(
         self, public_key: bytes, principal: str, *, restated: bool = False, remaining: int = 0
     ) -> Write:
-        """Drafts a succession that `remaining` further ones follow."""
+        """Stages a key succession. `remaining` is the number of successions that follow it in this commit."""
         origin, domain = self._origin, self.identity.domain
-        own = own_stream(domain, origin, KEY_SUCCESSION)
+        control_stream = own_stream(domain, origin, KEY_SUCCESSION)
         succession = facts_pb2.KeySuccession(
             controller=origin.controller,
             domain=domain,
@@ -385,14 +398,16 @@ class Proposal:
             endorsement=self.endorse(origin.controller, domain, public_key),
             restated=restated,
         )
-        last = {
+        last_sequences = {
             s: stream_state.received
             for s, stream_state in self.state.streams.items()
             if s.origin == origin
         }
-        last |= {stream: following - 1 for stream, following in self._next.items()}
-        last[own] = last.get(own, 0) + 1 + remaining
-        for stream, sequence in sorted(last.items()):
+        last_sequences |= {
+            stream: next_sequence - 1 for stream, next_sequence in self._next.items()
+        }
+        last_sequences[control_stream] = last_sequences.get(control_stream, 0) + 1 + remaining
+        for stream, sequence in sorted(last_sequences.items()):
             if self.state.authority.is_within(stream.domain, domain):
                 succession.ends.add(
                     domain=stream.domain,
@@ -403,53 +418,63 @@ class Proposal:
         subject = f"controllers/{origin.controller}"
         return self.write(domain, subject, KEY_SUCCESSION, succession, principal=principal)
 
-    def _resolved(self, key: Key, siblings: Siblings, seen: CausalContext) -> CausalContext:
-        """Returns the conflicting writes that a write resolves: none unless it has seen all concurrent values."""
-        if not all(covers(seen, sibling.dot) for sibling in siblings):
+    def _resolved(self, key: Key, siblings: Siblings, context: CausalContext) -> CausalContext:
+        """Returns the dots of the conflict that a write resolves, or none unless `context` covers all siblings."""
+        if not all(covers(context, sibling.dot) for sibling in siblings):
             return ()
         return tuple(sorted(w.dot for w in conflicting_writes(key, siblings, self.state.rank)))
 
-    # Repair of a log that was set back.
+    # Fork repair.
 
-    def head_of(self, stream: StreamId) -> Head:
-        """Returns the position of a stream, including the runs that this commit received."""
+    def head_of(self, stream: StreamId) -> StreamHead:
+        """Returns a stream's position, including the runs received in this proposal."""
         head = self._heads.get(stream)
-        return head or Head(self.state.received(stream), self.state.chain_hash(stream))
+        return head or StreamHead(self.state.received(stream), self.state.chain_hash(stream))
 
     def reappend(
         self, stream: StreamId, lost: Write, common: int, *, follows_its_own: bool
     ) -> None:
-        """Drafts an event again whose stream, one of this controller's, was truncated after event `common`.
+        """Stages a copy of a local event that was dropped by a truncation, keeping its timestamp, term and request.
 
-        The event keeps its timestamp, term and request. Its context no longer includes the events after `common` in the
-        old stream. With `follows_its_own`, it includes the events that were appended again before it instead. For this,
-        all events must be appended again before anything else is written. Raises `KeyNotInForce`.
+        Args:
+            stream: The truncated stream.
+            lost: The dropped write.
+            common: The last event that the truncation kept. Later events are removed from the causal context.
+            supersedes_reappended: Whether to add the key's previously reappended events to the context instead. This
+                requires all events to be reappended before anything else is written.
+
+        Raises:
+            SigningKeyNotActive: If this controller cannot currently sign events.
         """
         if self.signing_blocked:
-            raise key_not_in_force(self.signing_blocked)
+            raise signing_blocked_error(self.signing_blocked)
         key = as_key((stream.domain, lost.subject, lost.aspect))
-        own = own_stream(stream.domain, self._origin, lost.aspect)
+        new_stream = own_stream(stream.domain, self._origin, lost.aspect)
         siblings = self.siblings(key) if lost.aspect != AUDIT else ()
-        seen = {d.origin: d.sequence for d in lost.context}
-        if seen.get(lost.origin, 0) > common:
-            seen[lost.origin] = common
-            again = max((s.sequence for s in siblings if s.origin == self._origin), default=0)
-            if again and follows_its_own:
-                seen[self._origin] = again
-        context = tuple(sorted(Dot(origin, last) for origin, last in seen.items() if last))
-        sequence = self._next.get(own) or self.state.received(own) + 1
+        seen_sequences = {d.origin: d.sequence for d in lost.context}
+        if seen_sequences.get(lost.origin, 0) > common:
+            seen_sequences[lost.origin] = common
+            last_reappended = max(
+                (s.sequence for s in siblings if s.origin == self._origin), default=0
+            )
+            if last_reappended and follows_its_own:
+                seen_sequences[self._origin] = last_reappended
+        context = tuple(
+            sorted(Dot(origin, last) for origin, last in seen_sequences.items() if last)
+        )
+        sequence = self._next.get(new_stream) or self.state.received(new_stream) + 1
         resolves = self._resolved(key, siblings, context) if len(siblings) > 1 else ()
         raw = with_context(lost.raw, self._origin, context, resolves)
         write = lost._replace(
             origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=raw
         )
-        self._put(_Draft(own, write, key, self._overlay.get(key), self._is_first(write)))
+        self._put(_Draft(new_stream, write, key, self._overlay.get(key), self._is_first(write)))
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         self._closed = self._closed or lost.aspect in CLOSING_ASPECTS
 
-    def mark(self) -> Mark:
-        """Returns a point to revert to if a request is refused after it drafted or received something."""
-        return Mark(
+    def mark(self) -> Savepoint:
+        """Returns a savepoint, so that a rejected request's changes can be reverted."""
+        return Savepoint(
             len(self._drafts),
             len(self._received),
             len(self._refused),
@@ -458,8 +483,8 @@ class Proposal:
             self.repair.SerializeToString(),
         )
 
-    def revert(self, mark: Mark) -> None:
-        """Drops everything drafted and received since the mark."""
+    def revert(self, mark: Savepoint) -> None:
+        """Discards everything written or received since the savepoint `mark`."""
         for stream, write, key, before, is_first, _ in reversed(self._drafts[mark.drafts :]):
             self._next[stream] = write.sequence
             if write.aspect in (AUTHORITY, GENESIS):
@@ -483,16 +508,20 @@ class Proposal:
         self._closed = mark.closed
         self.repair = event_pb2.LogRepair.FromString(mark.repair)
 
-    # Receipt.
+    # Receiving events from peers.
 
     def receive(
         self, peer: str, run: event_pb2.Run, verification: RunVerification | None = None
     ) -> Receipt:
-        """Takes in what is new of a run from a peer, and returns the outcome. `verification` is an earlier verification
-        of the run; it saves work if it still applies. Raises `InvalidWrite` if the run is malformed or too large.
+        """Checks a run from `peer`, stages its new events if it is accepted, and returns the outcome.
+
+        `verification` is an earlier verification of the run, which is reused if it still applies.
+
+        Raises:
+            InvalidWrite: If the run is malformed or too large.
         """
         stream = stream_from_message(run.stream)
-        before, head = self._heads.get(stream), self.head_of(stream)
+        previous_head, head = self._heads.get(stream), self.head_of(stream)
         receipt, run, reason, writes, verified = check_received_run(
             peer, self._origin, stream, run, head, self.state, verification
         )
@@ -500,8 +529,8 @@ class Proposal:
             self._keep_evidence(peer, run, reason)
         if receipt is not Receipt.TAKEN:
             return receipt
-        self._heads[stream] = Head(run.seal.sequence, run.seal.chain_hash)
-        self._received.append(_Received(stream, run, before))
+        self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
+        self._received.append(_StagedRun(stream, run, previous_head))
         self._prepared[(stream, run.first_sequence)] = ReceivedRun(run.seal, writes, verified)
         self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
         self._observe_stamps(stream, run, writes)
@@ -516,21 +545,23 @@ class Proposal:
     def _observe_stamps(
         self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]
     ) -> None:
-        """Advances the clock to plausible timestamps, and caps those from the future if the origin is below."""
-        highest = max([w.stamp for w in writes if w is not None], default=0)
-        if not self._clock.is_from_future(highest, self._clock_ms):
-            self._clock.observe(highest, self._clock_ms)
+        """Advances the clock to a run's timestamps, or caps them if a downstream writer dated them in the future."""
+        max_stamp = max([w.stamp for w in writes if w is not None], default=0)
+        if not self._clock.is_from_future(max_stamp, self._clock_ms):
+            self._clock.observe(max_stamp, self._clock_ms)
             return
-        served = self.state.keys.domain_of(stream.origin.controller)
-        is_above = can_cap_stream(self.state.authority, self.identity.domain, served, stream)
-        if not is_above or self.signing_blocked or self._changes_key:
+        writer_domain = self.state.keys.domain_of(stream.origin.controller)
+        can_cap = can_cap_stream(self.state.authority, self.identity.domain, writer_domain, stream)
+        if not can_cap or self.signing_blocked or self._changes_key:
             return
-        ahead = [
+        future_sequences = [
             w.sequence
             for w in writes
             if w is not None and self._clock.is_from_future(w.stamp, self._clock_ms)
         ]
-        record = build_cap(stream, ahead, run.seal.chain_hash, self._clock.tick(self._clock_ms))
+        record = build_cap(
+            stream, future_sequences, run.seal.chain_hash, self._clock.tick(self._clock_ms)
+        )
         principal = f"controller:{self.identity.controller}"
         self.write(*cap_key(stream.domain, record), record, principal=principal)
 
@@ -538,11 +569,11 @@ class Proposal:
     def _changes_key(self) -> bool:
         return bool(self._drafts) and self._drafts[-1].write.aspect == KEY_SUCCESSION
 
-    # The commit.
+    # Building the commit.
 
     def _with_audit_stamps(self) -> Iterator[tuple[StreamId, Write]]:
-        """Yields the drafts. Those of an audited request name its last entry, preferably one in their own domain."""
-        entries: dict[Mark | None, dict[str, int]] = {}
+        """Yields the staged writes, each linked to its request's last audit entry, preferably in the same domain."""
+        entries: dict[Savepoint | None, dict[str, int]] = {}
         for draft in self._drafts:
             if draft.stream.lane is Lane.AUDIT and draft.request is not None:
                 entries.setdefault(draft.request, {})[draft.stream.domain] = draft.write.stamp
@@ -552,20 +583,20 @@ class Proposal:
                 write = with_audit_stamp(write, stamps.get(stream.domain) or max(stamps.values()))
             yield stream, write
 
-    def build(self, commit_id: bytes, replica: str, fencing_token: int) -> Built:
-        """Signs the drafts and builds the commit for `state.next_offset`."""
+    def build(self, commit_id: bytes, replica: str, fencing_token: int) -> BuiltCommit:
+        """Signs the staged writes and builds the commit for `state.next_offset`."""
         by_stream: dict[StreamId, list[Write]] = {}
         for stream, write in self._with_audit_stamps():
             by_stream.setdefault(stream, []).append(write)
         prepared = dict(self._prepared)
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
-            for run, sealed in build_sealed_runs(
+            for run, run_writes in build_sealed_runs(
                 self._signer, stream, self.state.chain_hash(stream), writes
             ):
                 own_runs.append(run)
                 prepared[(stream, run.first_sequence)] = ReceivedRun(
-                    run.seal, sealed, verified=True
+                    run.seal, run_writes, verified=True
                 )
         commit = event_pb2.Commit(
             commit_id=commit_id,
@@ -578,4 +609,4 @@ class Proposal:
             clock=self._clock.read(self._clock_ms),
             repair=self.repair if self.repair.ByteSize() else None,
         )
-        return Built(commit.SerializeToString(), commit, prepared)
+        return BuiltCommit(commit.SerializeToString(), commit, prepared)

@@ -1,7 +1,8 @@
-"""Decides what happens to a run received from a peer.
+"""Decides whether to store a run received from a peer.
 
-The run is taken, ignored as a repeat, rejected because of a gap, or refused and kept as evidence.
-`federation.writes.proposal` records the result. `federation.state.progress` decides when the events take effect.
+A run is accepted, ignored as a duplicate, rejected because of a gap, or quarantined as evidence.
+`federation.writes.proposal` records the result, and `federation.state.progress` decides when accepted events are
+applied.
 """
 
 from __future__ import annotations
@@ -18,64 +19,63 @@ from federation.state.state import FederationState
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
 
-#: Quarantine reason: a peer sent events of the receiver's current incarnation that the receiver does not know.
+#: Quarantine reason: the peer sent unknown events attributed to the receiver's current incarnation.
 OWN_STREAM_AHEAD = "OWN_STREAM_AHEAD"
 
-#: Quarantine reason: the events do not follow those held here. The history differs, or bytes were changed.
+#: Quarantine reason: the events do not continue the local hash chain, because of a fork or tampering.
 CHAIN_MISMATCH = "CHAIN_MISMATCH"
 
-#: Quarantine reason: the run lacks old events, and its sender may not remove them: it is neither above the receiver nor
-#: in charge of the domain.
+#: Quarantine reason: the run is compacted, but the sender is neither upstream of the receiver nor responsible for the
+#: domain.
 EVENTS_REMOVED = "EVENTS_REMOVED"
 
-#: Largest run a peer may send, in bytes. Senders limit runs to half of it. A larger run would not fit into a commit
-#: with others.
+#: Maximum size of a run from a peer. Senders aim for half of this. A larger run could overflow a shared commit.
 MAX_RUN_BYTES = 512 * 1024
 
-#: Bytes of one stream that are held without effect: some ten thousand events. The sender keeps the rest.
-MAX_HELD_BYTES = 8 * 1024 * 1024
+#: Maximum unapplied bytes per stream, or tens of thousands of events. The rest stay with the sender.
+MAX_UNAPPLIED_BYTES = 8 * 1024 * 1024
 
-#: Largest number of streams held without effect. Above it, each known writer has room for one, because a peer can
-#: invent any number of names.
-MAX_HELD_STREAMS = 1_024
+#: Maximum number of blocked streams, because a peer could invent any number of stream IDs. Beyond this limit, each
+#: known writer is still allowed one.
+MAX_BLOCKED_STREAMS = 1_024
 
 
 class Receipt(enum.Enum):
-    """What happened to a received run."""
+    """The outcome of receiving a run."""
 
     TAKEN = "TAKEN"
-    #: All its events were here already.
+    #: The log already has all the run's events.
     REPEATED = "REPEATED"
-    #: Events before it are missing; nothing was taken.
+    #: The run does not connect to the local stream. Nothing was stored.
     GAP = "GAP"
-    #: Refused and kept as evidence, without effect.
+    #: The run was rejected and kept as evidence only.
     QUARANTINED = "QUARANTINED"
-    #: The limit of events held without effect is reached; nothing was taken.
+    #: The limit on unapplied events has been reached. Nothing was stored.
     NO_SPACE = "NO_SPACE"
-    #: The receiver's own events came back before the grant of their key; nothing was taken.
+    #: The receiver's own events were returned before the grant of their signing key. Nothing was stored.
     KEY_AWAITED = "KEY_AWAITED"
-    #: Its domain has lost a name (see `federation.sync.name_claims`); nothing was taken, and nothing may be
-    #: acknowledged.
+    #: The run's domain lost an ID collision (see `federation.sync.name_claims`). Nothing was stored, and the run must
+    #: not be acknowledged.
     DECLINED = "DECLINED"
 
 
-class Head(NamedTuple):
-    """The position of a stream: number and chain hash of its last event here."""
+class StreamHead(NamedTuple):
+    """A stream's local position: the sequence number and chain hash of its last event."""
 
     received: int
     chain_hash: bytes
 
 
 class RunDecision(NamedTuple):
-    """The decision on one run."""
+    """The result of checking a received run."""
 
     receipt: Receipt
-    #: The run. If it is taken, only the part that was not here yet.
+    #: The run, trimmed to its new events if it was accepted.
     run: event_pb2.Run
-    #: Why it is quarantined.
+    #: The quarantine reason, if any.
     reason: str = ""
     writes: Sequence[Write | None] = ()
-    #: True if the seal was made with a known key.
+    #: True if the seal was verified with a known key.
     verified: bool = False
 
 
@@ -84,70 +84,80 @@ def check_received_run(
     writer: Origin,
     stream: StreamId,
     run: event_pb2.Run,
-    head: Head,
+    head: StreamHead,
     state: FederationState,
     verification: RunVerification | None,
 ) -> RunDecision:
-    """Checks event numbers, hash chain and seal of a run that the controller `peer` sent.
+    """Checks the sequence numbers, hash chain and seal of a received run.
 
-    `head` is the stream's position here. Streams that `writer` itself wrote are taken back only for earlier
-    incarnations, and only if signed with a known key. `verification` is an earlier verification; it saves work if it
-    still applies. Raises `InvalidWrite` if the run is malformed or too large.
+    Args:
+        peer: The controller that sent the run.
+        writer: The local origin. Its own events are accepted only from earlier incarnations and with a known key.
+        stream: The run's stream.
+        run: The received run.
+        head: The stream's local position.
+        state: The local state.
+        verification: An earlier verification of the run, which is reused if it still applies.
+
+    Raises:
+        InvalidWrite: If the run is malformed or too large.
     """
-    check_shape(stream, run)
+    validate_run(stream, run)
     if run.seal.sequence <= head.received:
-        return _check_repeated(peer, stream, run, head, state)
+        return _check_duplicate(peer, stream, run, head, state)
     if run.first_sequence > head.received + 1:
         return RunDecision(Receipt.GAP, run)
-    own = stream.origin.controller == writer.controller
+    is_own_stream = stream.origin.controller == writer.controller
     keys = state.keys
-    if own and stream.origin.incarnation >= writer.incarnation:
+    if is_own_stream and stream.origin.incarnation >= writer.incarnation:
         return _check_other_version(peer, stream, run, state, OWN_STREAM_AHEAD)
-    run = beyond(run, head.received)
+    run = trim_run(run, head.received)
     if (
         verification is None
         or verification.run is not run
         or verification.follows != head.chain_hash
     ):
         verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
-    if not verification.is_whole and not _may_remove(peer, stream, state):
-        # Until the domain's place in the tree is known, nobody can say who is in charge of it.
-        is_known = state.authority.path_of(stream.domain) is not None
-        return RunDecision(Receipt.QUARANTINED if is_known else Receipt.GAP, run, EVENTS_REMOVED)
+    if not verification.is_whole and not _may_send_compacted(peer, stream, state):
+        # Until the domain is in the tree, it is impossible to tell whether the peer is responsible for it.
+        is_domain_known = state.authority.path_of(stream.domain) is not None
+        return RunDecision(
+            Receipt.QUARANTINED if is_domain_known else Receipt.GAP, run, EVENTS_REMOVED
+        )
     if not verification.is_chain_valid:
         return _check_other_version(peer, stream, run, state, CHAIN_MISMATCH)
     verified = keys.knows(stream.origin.controller, run.seal.key_id)
     if verified and not verification.is_seal_valid and not keys.is_seal_valid(stream, run.seal):
         return RunDecision(Receipt.QUARANTINED, run, "SEAL_INVALID")
-    if not verified and own:
-        # The own events come back after the log was set back. The grant of their key is still on its way.
+    if not verified and is_own_stream:
+        # The peer is returning local events after a rollback, and their key grant has not arrived yet.
         return RunDecision(Receipt.KEY_AWAITED, run)
-    if not verified and _is_beyond(peer, stream.origin.controller, writer, state):
+    if not verified and _is_outside_peer_subtree(peer, stream.origin.controller, writer, state):
         return RunDecision(Receipt.QUARANTINED, run, "KEY_UNKNOWN")
     if verification.writes is None:
         return RunDecision(Receipt.QUARANTINED, run, "UNDECODABLE")
-    ended = _end_reason(stream, run, state)
-    if ended:
-        return RunDecision(Receipt.QUARANTINED, run, ended)
-    if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_HELD_BYTES:
+    rejection_reason = _permanent_rejection_reason(stream, run, state)
+    if rejection_reason:
+        return RunDecision(Receipt.QUARANTINED, run, rejection_reason)
+    if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_UNAPPLIED_BYTES:
         return RunDecision(Receipt.NO_SPACE, run)
-    if stream not in state.streams and not _has_room(stream, state, verified=verified):
+    if stream not in state.streams and not _can_add_stream(stream, state, verified=verified):
         return RunDecision(Receipt.NO_SPACE, run)
     return RunDecision(Receipt.TAKEN, run, "", verification.writes, verified)
 
 
-def _has_room(stream: StreamId, state: FederationState, *, verified: bool) -> bool:
-    """Tells whether a new stream can be taken. A known writer is not kept out by what others have left waiting."""
-    if len(state.blocked) < MAX_HELD_STREAMS:
+def _can_add_stream(stream: StreamId, state: FederationState, *, verified: bool) -> bool:
+    """Returns whether a new stream can be stored. Other writers' blocked streams cannot lock out a known writer."""
+    if len(state.blocked) < MAX_BLOCKED_STREAMS:
         return True
     writer = stream.origin.controller
-    return verified and all(each.origin.controller != writer for each in state.blocked)
+    return verified and all(blocked.origin.controller != writer for blocked in state.blocked)
 
 
-def _check_repeated(
-    peer: str, stream: StreamId, run: event_pb2.Run, head: Head, state: FederationState
+def _check_duplicate(
+    peer: str, stream: StreamId, run: event_pb2.Run, head: StreamHead, state: FederationState
 ) -> RunDecision:
-    """Checks a run whose event numbers are already held. It can still be another version, newer than the one held."""
+    """Checks a run whose sequence numbers are already in the log. It is either a duplicate or a fork."""
     is_last = run.seal.sequence == head.received
     if is_last and run.seal.chain_hash == head.chain_hash:
         return RunDecision(Receipt.REPEATED, run)
@@ -164,58 +174,74 @@ def _check_repeated(
 def _check_other_version(
     peer: str, stream: StreamId, run: event_pb2.Run, state: FederationState, reason: str
 ) -> RunDecision:
-    """Checks a run that does not follow the events held here.
+    """Classifies a run that does not continue the local stream as a fork (GAP) or a forgery (QUARANTINED).
 
-    If the stream's writer signed it, a log was set back. The next comparison of positions will show that. The key may
-    still be unknown if the run comes from the writer itself or from above.
+    If the stream's writer signed the run, a log was rolled back, and the next position comparison will detect the fork.
+    An unknown key is tolerated if the run comes from the writer itself or from upstream.
     """
     keys, writer = state.keys, stream.origin.controller
     if keys.knows(writer, run.seal.key_id):
         is_genuine = keys.is_seal_valid(stream, run.seal)
     else:
-        own, peer_domains = keys.domains_of(state.controller), keys.domains_of(peer)
-        is_above = any(
-            state.authority.is_within(domain, t)
-            for domain in own - peer_domains
-            for t in peer_domains
+        own_domains, peer_domains = keys.domains_of(state.controller), keys.domains_of(peer)
+        is_upstream = any(
+            state.authority.is_within(domain, peer_domain)
+            for domain in own_domains - peer_domains
+            for peer_domain in peer_domains
         )
-        # A controller whose log was set back to the beginning does not know its own domain either.
-        is_genuine = not own or is_above or writer in (state.controller, peer)
+        # A controller that has lost its entire log does not even know its own domain.
+        is_genuine = not own_domains or is_upstream or writer in (state.controller, peer)
     if is_genuine and writer not in (state.controller, peer) and state.limit(stream) is not None:
-        # Neither side may hold the version that the revocation names, so reconnecting could repeat forever.
-        return RunDecision(Receipt.QUARANTINED, run, _end_reason(stream, run, state) or reason)
+        # It is possible that neither side has the version in the revocation, so reconnecting could loop forever.
+        return RunDecision(
+            Receipt.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason
+        )
     return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
 
 
-def _may_remove(peer: str, stream: StreamId, state: FederationState) -> bool:
-    """Tells whether a peer may send a stream without its old events. Nothing but its word proves what is left.
+def _may_send_compacted(peer: str, stream: StreamId, state: FederationState) -> bool:
+    """Returns whether `peer` is trusted to send compacted runs, whose events cannot be verified.
 
-    So the peer must have a say there anyway: it is above this controller, or serves the domain or one above it. A new
-    controller, and one whose log was set back to the beginning, do not know yet who serves which domain.
+    The peer must be upstream of this controller, or have the stream's domain in its subtree. A controller with an empty
+    log trusts any peer, because it does not yet know which controllers serve which domains.
     """
-    own, peer_domains = state.keys.domains_of(state.controller), state.keys.domains_of(peer)
-    return not own or any(
-        state.authority.is_within(domain, above)
-        for domain in (stream.domain, *(own - peer_domains))
-        for above in peer_domains
+    own_domains, peer_domains = state.keys.domains_of(state.controller), state.keys.domains_of(peer)
+    return not own_domains or any(
+        state.authority.is_within(domain, peer_domain)
+        for domain in (stream.domain, *(own_domains - peer_domains))
+        for peer_domain in peer_domains
     )
 
 
-def _is_beyond(peer: str, controller: str, writer: Origin, state: FederationState) -> bool:
-    """Tells whether a peer below this controller sends events of a writer that is not below that peer.
+def _is_outside_peer_subtree(
+    peer: str, controller: str, writer: Origin, state: FederationState
+) -> bool:
+    """Returns whether a downstream peer is sending events from a controller outside the peer's subtree.
 
-    The key for such a run must be known at receipt. Otherwise a forged run could be held here in place of the genuine
-    one, which arrives by the direct way.
+    Such a run must be signed with a known key. Otherwise, a forged run could occupy the sequence numbers of the genuine
+    one, which arrives over another link.
     """
     keys, is_within = state.keys, state.authority.is_within
-    own, peer_domains = keys.domains_of(writer.controller), keys.domains_of(peer)
-    served = keys.domains_of(controller)
-    is_below = any(is_within(domain, above) for domain in peer_domains - own for above in own)
-    return is_below and any(not any(is_within(d, t) for t in peer_domains) for d in served)
+    own_domains, peer_domains = keys.domains_of(writer.controller), keys.domains_of(peer)
+    origin_domains = keys.domains_of(controller)
+    is_downstream = any(
+        is_within(domain, own_domain)
+        for domain in peer_domains - own_domains
+        for own_domain in own_domains
+    )
+    return is_downstream and any(
+        not any(is_within(origin_domain, peer_domain) for peer_domain in peer_domains)
+        for origin_domain in origin_domains
+    )
 
 
-def _end_reason(stream: StreamId, run: event_pb2.Run, state: FederationState) -> str:
-    """Returns why a run can never belong to its stream, and would block the genuine one, or an empty string."""
+def _permanent_rejection_reason(
+    stream: StreamId, run: event_pb2.Run, state: FederationState
+) -> str:
+    """Returns the reason why a revocation or key rotation rules out the run, or an empty string.
+
+    Storing such a run would block the genuine events.
+    """
     limit = state.limit(stream)
     if limit is not None and run.first_sequence > limit.last:
         return limit.reason
@@ -226,25 +252,31 @@ def _end_reason(stream: StreamId, run: event_pb2.Run, state: FederationState) ->
         return ""
     if table.path_of(stream.domain) is None:
         return ""
-    why = keys.check_entitlement(stream, stream.domain, first, last, key_id, table)
-    if why not in (KEY_SUPERSEDED, KEY_NOT_VALID):
+    reason = keys.check_entitlement(stream, stream.domain, first, last, key_id, table)
+    if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
-    decided = state.validity.bounds.decisions(stream)
-    return "" if any(d.first <= first and last <= d.last for d in decided) else why
+    decisions = state.validity.bounds.decisions(stream)
+    return "" if any(d.first <= first and last <= d.last for d in decisions) else reason
 
 
-def check_shape(stream: StreamId, run: event_pb2.Run) -> None:
+def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
     """Raises `InvalidWrite` if a run is empty, does not end at its seal, or is too large."""
     if not run.events or run.first_sequence < 1:
-        raise InvalidWrite(f"run of {stream} holds no events")
+        raise InvalidWrite(
+            f"invalid event run for {stream}: no events, or the first sequence number is 0"
+        )
     if run.seal.sequence != run.first_sequence + len(run.events) - 1:
-        raise InvalidWrite(f"run of {stream} does not end at its seal")
+        raise InvalidWrite(
+            f"invalid event run for {stream}: the seal does not match the last sequence number"
+        )
     if (size := sum(map(len, run.events[:]))) > MAX_RUN_BYTES:
-        raise InvalidWrite(f"run of {stream} is {size} bytes; at most {MAX_RUN_BYTES} are allowed")
+        raise InvalidWrite(
+            f"event run for {stream} is too large ({size} bytes, limit {MAX_RUN_BYTES})"
+        )
 
 
-def beyond(run: event_pb2.Run, received: int) -> event_pb2.Run:
-    """Returns the part of a run after the event `received`."""
+def trim_run(run: event_pb2.Run, received: int) -> event_pb2.Run:
+    """Returns the part of a run after sequence number `received`."""
     if run.first_sequence > received:
         return run
     return event_pb2.Run(

@@ -1,7 +1,8 @@
-"""Repairs a log that was set back: continues streams with another version, and appends lost events again.
+"""Writes the commits that repair a forked log: adopts the peer's version, truncates, and reappends events.
 
-Only events that no other log held are appended again. This must happen before anything else is written under the new
-incarnation. Then each event has again seen the events written before it, and no others.
+The dropped local events must be reappended before anything else is written in the new incarnation. Each event's causal
+context then covers the same writes as it did originally. See `federation.sync.fork_search` for the whole algorithm and
+an example.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from souverix.internal.v1 import event_pb2
 
 
 def adopt(proposal: Proposal, run: event_pb2.Run, peer: str) -> int:
-    """Keeps a run of the peer's version, which counts once the stream is truncated. Returns its commit's offset."""
+    """Stores a run from the peer's version, to take effect at the truncation. Returns the commit's offset."""
     proposal.repair.adopted.add(run=run, peer=peer)
     proposal.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
     return proposal.state.next_offset
@@ -28,9 +29,10 @@ def truncate(
     peer: str,
     adopted_offset: int | None = None,
 ) -> None:
-    """Truncates streams, each after the given event, to continue with the version of `peer`.
+    """Truncates streams so that they can continue with the version from `peer`.
 
-    This version, or its beginning, is in the commits from `adopted_offset` on, or still to come if None.
+    `streams` maps each stream to the last event to keep. `adopted_offset` is the first commit that contains part of the
+    peer's version, or None if none is stored yet.
     """
     repair = proposal.repair
     repair.incarnation, repair.peer = proposal.identity.incarnation, peer
@@ -47,27 +49,27 @@ def truncate(
 
 
 def reappend(proposal: Proposal, commits: Sequence[event_pb2.Commit]) -> None:
-    """Drafts the due events of some commits again, as many as fit.
+    """Reappends the dropped local events from `commits`, until the proposal is full.
 
-    `commits` must be the next ones that `State.reappending` names, in order, including events that no longer count.
-    Raises `KeyNotInForce`.
+    `commits` must be the next commits in the state's reappend queue, in order and unfiltered. Raises
+    `SigningKeyNotActive` if this controller cannot sign.
     """
     for commit in commits:
-        events_done = _reappend_one(proposal, commit)
+        events_done = _reappend_commit(proposal, commit)
         if events_done is not None:
-            _note_done(proposal, commit.offset, events_done)
+            _record_progress(proposal, commit.offset, events_done)
             return
-        _note_done(proposal, commit.offset + 1, 0)
+        _record_progress(proposal, commit.offset + 1, 0)
 
 
-def _note_done(proposal: Proposal, offset: int, events: int) -> None:
+def _record_progress(proposal: Proposal, offset: int, events: int) -> None:
     proposal.repair.reappended.CopyFrom(event_pb2.Reappended(offset=offset, events=events))
 
 
 def reappend_masked(proposal: Proposal) -> None:
-    """Drafts masked writes again, so that they become concurrent with the writes that replaced them by mistake.
+    """Reappends masked writes, making them concurrent with the writes that wrongly superseded them.
 
-    Raises `KeyNotInForce`.
+    Raises `SigningKeyNotActive` if this controller cannot sign.
     """
     for stream, write, common in list(proposal.state.reappending.masked.values()):
         if proposal.full:
@@ -75,24 +77,27 @@ def reappend_masked(proposal: Proposal) -> None:
         proposal.reappend(stream, write, common, follows_its_own=False)
 
 
-def _reappend_one(proposal: Proposal, commit: event_pb2.Commit) -> int | None:
-    """Drafts the due events of one commit. Returns how many are done, or None if all are."""
+def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None:
+    """Reappends one commit's dropped events. Returns None when finished, or the count so far if out of space."""
     state = proposal.state
-    by, done_before = state.reappending.by, state.reappending.events_done(commit.offset)
-    truncations, number = state.validity.truncations, 0
+    truncation_offset, done_before = (
+        state.reappending.by,
+        state.reappending.events_done(commit.offset),
+    )
+    truncations, event_count = state.validity.truncations, 0
     for run, dropped_by in truncations.runs(commit):
         stream = stream_from_message(run.stream)
-        if dropped_by != by or stream.origin.controller != state.controller:
+        if dropped_by != truncation_offset or stream.origin.controller != state.controller:
             continue
-        common = truncations.last_in_common(stream, by)
+        common = truncations.last_in_common(stream, truncation_offset)
         for sequence, raw in enumerate(run.events, run.first_sequence):
-            number += 1
-            if number <= done_before:
+            event_count += 1
+            if event_count <= done_before:
                 continue
             if proposal.full:
-                return number - 1
+                return event_count - 1
             write = state.decoder.decode(stream, sequence, raw)
-            # A key succession refers to event numbers of the truncated streams. The leader restates it instead.
+            # A key succession refers to sequence numbers in the truncated streams, so the leader restates it instead.
             if write is not None and write.aspect != KEY_SUCCESSION:
                 proposal.reappend(stream, write, common, follows_its_own=True)
     return None

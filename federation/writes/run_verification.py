@@ -1,10 +1,8 @@
-"""Verifies a peer's run before its turn in the log: hash chain, seal and decoding.
+"""Verifies the hash chain, seal and encoding of a peer's run before it is proposed to the log.
 
-This is most of the work of a receipt.
-
-A driver verifies runs while the log is busy with the previous commit. `Proposal.receive` uses the result if the stream
-still has the same chain hash. Otherwise it verifies the run itself. The decision on the run is in
-`federation.writes.receipt`.
+Verification is most of the cost of receiving a run, so the driver does it while the previous commit is being appended.
+`Proposal.receive` reuses the result if the stream's chain hash is still the same, and otherwise verifies the run again.
+`federation.writes.receipt` decides whether to accept the run.
 """
 
 from __future__ import annotations
@@ -26,39 +24,46 @@ class RunVerification:
     """The result of verifying one run."""
 
     run: event_pb2.Run
-    #: The chain hash that the events were expected to follow.
+    #: The preceding chain hash against which the events were verified.
     follows: bytes
     is_chain_valid: bool
-    #: True if a key known at that time signed the run. False if the seal is invalid or its key was unknown.
+    #: False if the signature is invalid, or if its key was unknown at the time of verification.
     is_seal_valid: bool
-    #: The decoded events; None if one of them is invalid.
+    #: The decoded events, or None if any of them is invalid.
     writes: list[Write | None] | None
-    #: False if old events were removed from the run. Then the hash chain proves nothing.
+    #: False if the run is compacted, in which case its events could not be verified against the hash chain.
     is_whole: bool = True
 
 
 def verify_run(
     stream: StreamId, run: event_pb2.Run, follows: bytes, keys: KeyRing, decoder: EventDecoder
 ) -> RunVerification:
-    """Verifies a run of `stream` whose events must follow the chain hash `follows`."""
+    """Verifies and decodes a run whose events must continue the hash chain from `previous_hash`."""
     events = run.events[:]
-    is_whole = extend_chain(follows, events) == run.seal.chain_hash
-    if not is_whole and not has_removed_events(run):
+    is_intact = extend_chain(follows, events) == run.seal.chain_hash
+    if not is_intact and not has_removed_events(run):
         return RunVerification(run, follows, is_chain_valid=False, is_seal_valid=False, writes=None)
     return RunVerification(
         run,
         follows,
         is_chain_valid=True,
         is_seal_valid=keys.is_seal_valid(stream, run.seal),
-        writes=decoded(stream, run, events, decoder),
-        is_whole=is_whole,
+        writes=try_decode_run(stream, run, events, decoder),
+        is_whole=is_intact,
     )
 
 
-def decoded(
+def try_decode_run(
     stream: StreamId, run: event_pb2.Run, events: Sequence[bytes], decoder: EventDecoder
 ) -> list[Write | None] | None:
-    """Decodes the events of a run. Returns None if one of them is invalid."""
+    """Decodes a run's events, or returns None if any of them is invalid.
+
+    Args:
+        stream: The run's stream.
+        run: The run to decode.
+        events: `run.events` as a list, passed separately to avoid copying it again.
+        decoder: The state's shared decoder.
+    """
     try:
         return decoder.decode_run(stream, run, events)
     except InvalidWrite:
@@ -74,7 +79,7 @@ class RunVerifier:
         self._heads: dict[StreamId, bytes] = {}
 
     def verify_run(self, run: event_pb2.Run) -> RunVerification:
-        """Verifies a run before the journal receives it. The runs before it may still be on their way to the log."""
+        """Verifies a run against the previously received run, which need not be committed yet."""
         stream = stream_from_message(run.stream)
         follows = self._heads.get(stream) or self._state.chain_hash(stream)
         self._heads[stream] = run.seal.chain_hash

@@ -1,4 +1,4 @@
-"""Decides whether a controller may sign anything now. If not, tells why and what an operator can do."""
+"""Determines whether a controller can currently sign events and, if not, explains the remedy."""
 
 from __future__ import annotations
 
@@ -10,39 +10,46 @@ from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
 from federation.state.state import FederationState
 
 _ADVICE = {
-    MOVING_AWAY: "this domain moves below another parent; repeat the write at its successor (souverixctl get move)",
-    MOVING_IN: "this domain has moved here, and its controller still receives the copies; repeat the write shortly",
+    MOVING_AWAY: "this domain is moving to a new parent; retry in its successor domain (see souverixctl get move)",
+    MOVING_IN: "this domain has moved, and its data is still being copied; retry shortly",
     STREAM_SEALED: (
-        "the streams of this controller were sealed by a controller above it; it goes on under a new incarnation, with "
-        "a key that is granted for it"
+        "an upstream controller has revoked this controller's event streams; it needs a newly "
+        "granted signing key to continue in a new incarnation"
     ),
     KEY_SUPERSEDED: (
-        "the signing key of this replica was rotated, and it lacks the new one; restore a backup from after the "
-        "rotation into an empty data_dir, copy keys/ from another replica, or have its parent grant a new key "
-        "(souverixctl federation grant-key)"
+        "the signing key was rotated, and this replica does not have the new key; restore a backup "
+        "from after the rotation into an empty data_dir, copy keys/ from another replica, or grant a "
+        "new key on the parent (souverixctl federation grant-key)"
     ),
     KEY_NOT_VALID: (
-        "the signing key of this controller was granted for an earlier incarnation, which was sealed; have its parent "
-        "grant it a new key (souverixctl federation grant-key)"
+        "the signing key was granted for an earlier incarnation that has been revoked; grant a new "
+        "key on the parent (souverixctl federation grant-key)"
     ),
-    OUT_OF_SCOPE: "the signing key of this controller was granted in another domain; have its parent grant it here",
+    OUT_OF_SCOPE: "the signing key was granted for a different domain; grant it for this domain on the parent",
     KEY_UNKNOWN: (
-        "the signing key of this controller is not the one its parent granted; give it that key (trust.signing_key), "
-        "or have the parent grant this one (souverixctl federation grant-key)"
+        "the signing key does not match the key that the parent granted; configure the granted key "
+        "(trust.signing_key), or grant the current key on the parent (souverixctl federation "
+        "grant-key)"
     ),
 }
 
 
 def blocked_reason(state: FederationState, origin: Origin, domain: str, key_id: str) -> str:
-    """Returns why an origin may write nothing now, or an empty string: its key is not in force, or its domain moves."""
-    return key_reason(state, origin, domain, key_id) or pause_reason(state, domain)
+    """Returns the reason code if an inactive key or a domain move blocks writes, or an empty string.
+
+    Args:
+        state: The local state.
+        origin: This controller and its current incarnation.
+        domain: The domain that this controller serves.
+        key_id: The ID of the configured signing key.
+    """
+    return check_signing_key(state, origin, domain, key_id) or pause_reason(state, domain)
 
 
-def key_reason(state: FederationState, origin: Origin, domain: str, key_id: str) -> str:
-    """Returns why an origin may not sign with a key, or an empty string if it may.
+def check_signing_key(state: FederationState, origin: Origin, domain: str, key_id: str) -> str:
+    """Returns the reason code if `origin`, which serves `domain`, may not sign with a key, or an empty string.
 
-    `domain` is the domain that the origin serves. As long as no grant to the controller is known, it may sign with any
-    key that its own log has not ended.
+    Until the controller's first grant arrives, it may sign with any key that it has not rotated away from.
     """
     if state.validity.bounds.sealed_incarnation(origin.controller) >= origin.incarnation:
         return STREAM_SEALED
@@ -52,10 +59,12 @@ def key_reason(state: FederationState, origin: Origin, domain: str, key_id: str)
     if not keys.knows(origin.controller, key_id):
         return KEY_UNKNOWN
     stream = StreamId(domain, origin, Lane.CONTROL)
-    following = state.received(stream) + 1
-    return keys.check_entitlement(stream, domain, following, following, key_id, state.authority)
+    next_sequence = state.received(stream) + 1
+    return keys.check_entitlement(
+        stream, domain, next_sequence, next_sequence, key_id, state.authority
+    )
 
 
-def key_not_in_force(why: str) -> SigningKeyNotActive:
-    """Returns the error for a write that is not allowed for one of these reasons."""
-    return SigningKeyNotActive(f"nothing can be written here now: {_ADVICE[why]}", why=why)
+def signing_blocked_error(why: str) -> SigningKeyNotActive:
+    """Builds the error for a write that is blocked with the given reason code."""
+    return SigningKeyNotActive(f"this controller cannot accept writes: {_ADVICE[why]}", why=why)

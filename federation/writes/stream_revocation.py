@@ -1,8 +1,8 @@
-"""Revokes the streams of a controller below, and grants it a new key to continue.
+"""Revokes a downstream controller's event streams, and grants it a new signing key.
 
-A revocation (`StreamSealed`) names the last valid event of each stream. Everywhere, later events of the controller are
-invalid, and so is everything that depends on them. The controller continues with its next block of incarnations, and
-a key granted for that block.
+A revocation (`StreamSealed`) specifies the last valid event of each stream. Every controller treats later events as
+invalid, along with anything that depends on them. The revoked controller can continue in its next block of
+incarnations, with a key granted for that block.
 """
 
 from __future__ import annotations
@@ -24,39 +24,54 @@ Position = tuple[int, bytes]
 _MAX_INCARNATION = 2**32 - 1
 
 
-def domain_below(state: FederationState, own_domain: str, controller: str) -> str:
-    """Returns the domain that a controller below serves. Raises `NotFound`, `DomainOutOfScope` and `WrongState`."""
+def require_downstream_domain(state: FederationState, own_domain: str, controller: str) -> str:
+    """Returns the domain that a downstream controller serves.
+
+    Raises:
+        NotFound: If the controller is unknown.
+        WrongState: If the controller serves `own_domain`.
+        DomainOutOfScope: If the controller is outside the subtree of `own_domain`.
+    """
     domain = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
     if domain is None:
         raise NotFound(
-            f"controller {controller!r} is not known here: no domain names it, and no key was granted to it",
+            f"controller {controller!r} not found: it serves no known domain and has not been granted a key",
             field="controller",
         )
     if domain == own_domain:
         raise WrongState(
-            f"{controller} serves {domain} itself; its streams are sealed by a controller above it",
+            f"{controller} cannot revoke its own streams or grant itself a key; send the request to a "
+            f"controller upstream of {domain}",
             field="controller",
         )
     if not state.authority.is_within(domain, own_domain):
         raise DomainOutOfScope(
-            f"{controller} serves {domain}, which is not below {own_domain}; ask the controller of a domain above it",
+            f"{controller} serves domain {domain}, which is outside the subtree of {own_domain}; send "
+            f"the request to a controller upstream of {domain}",
             field="controller",
         )
     return domain
 
 
 def last_incarnation(state: FederationState, controller: str) -> int:
-    """Returns the last incarnation of the highest block in which a controller is known to write or to have a key."""
-    granted = (
+    """Returns the last incarnation in the highest block that a controller has used or has been granted a key for."""
+    granted_incarnations = (
         grant.first_incarnation for grant in state.keys.grants() if grant.controller == controller
     )
-    wrote = (s.origin.incarnation for s in state.streams if s.origin.controller == controller)
-    known = max(1, *granted, *wrote, state.validity.bounds.sealed_incarnation(controller))
-    return min(incarnation_block(known) * INCARNATIONS_PER_BLOCK, _MAX_INCARNATION)
+    used_incarnations = (
+        s.origin.incarnation for s in state.streams if s.origin.controller == controller
+    )
+    highest = max(
+        1,
+        *granted_incarnations,
+        *used_incarnations,
+        state.validity.bounds.sealed_incarnation(controller),
+    )
+    return min(incarnation_block(highest) * INCARNATIONS_PER_BLOCK, _MAX_INCARNATION)
 
 
-def streams_below(state: FederationState, controller: str, domain: str) -> list[StreamId]:
-    """Returns the streams of a controller in a domain and below it, in order."""
+def streams_in_subtree(state: FederationState, controller: str, domain: str) -> list[StreamId]:
+    """Returns the sorted streams that `controller` wrote in the subtree of `domain`."""
     return sorted(
         stream
         for stream in state.streams
@@ -65,33 +80,41 @@ def streams_below(state: FederationState, controller: str, domain: str) -> list[
     )
 
 
-def position_now(stream_state: StreamState) -> Position:
-    """Returns how far a stream is valid here: up to its end, its first waiting run, or an earlier revocation.
+def last_valid_position(stream_state: StreamState) -> Position:
+    """Returns a stream's last valid position: its end, the start of its first waiting run, or its revoked end.
 
-    In the last case the chain hash is empty, and `seal_of` copies it from that revocation.
+    For a revoked end the chain hash is empty, and `build_revocation` copies it from the earlier revocation.
     """
     if stream_state.waiting:
-        first = stream_state.waiting[0]
-        return first.first_sequence - 1, first.follows
+        first_run = stream_state.waiting[0]
+        return first_run.first_sequence - 1, first_run.follows
     if stream_state.applied < stream_state.received:
         return stream_state.applied, b""
     return stream_state.received, stream_state.chain_hash
 
 
-def seal_of(
+def build_revocation(
     state: FederationState,
     controller: str,
     domain: str,
     positions: Mapping[StreamId, Position],
     reason: str,
 ) -> facts_pb2.StreamSealed:
-    """Returns the revocation of all streams of a controller in a domain and below it.
+    """Builds the record that revokes a controller's streams.
 
-    A stream without a position is invalid as a whole. Raises `InvalidWrite`.
+    Args:
+        state: The local state.
+        controller: The controller to revoke.
+        domain: The root of the subtree in which its streams are revoked.
+        positions: The last valid event of each stream. Streams that are not listed are invalidated entirely.
+        reason: The operator's reason, for the audit log.
+
+    Raises:
+        InvalidWrite: If `reason` is empty.
     """
     if not reason:
-        raise InvalidWrite("reason is required: it is what the audit log will say", field="reason")
-    sealed = facts_pb2.StreamSealed(
+        raise InvalidWrite("reason is required for the audit log", field="reason")
+    revocation = facts_pb2.StreamSealed(
         controller=controller,
         domain=domain,
         incarnation=last_incarnation(state, controller),
@@ -101,36 +124,51 @@ def seal_of(
         if last > 0:
             limit = state.limit(stream)
             earlier_hash = limit.chain_hash if limit and limit.last == last else b""
-            sealed.streams.add(
+            revocation.streams.add(
                 domain=stream.domain,
                 incarnation=stream.origin.incarnation,
                 lane=int(stream.lane),
                 last_sequence=last,
                 chain_hash=chain_hash or earlier_hash,
             )
-    return sealed
+    return revocation
 
 
-def new_key(
+def build_key_grant(
     state: FederationState,
     controller: str,
     domain: str,
     public_key: bytes,
     first_incarnation: int | None = None,
 ) -> facts_pb2.KeyGrant:
-    """Returns a key's grant, after a revocation for the next incarnation. Raises `WrongState`."""
-    sealed = state.validity.bounds.sealed_incarnation(controller)
-    first = first_incarnation or (sealed + 1 if sealed else 0)
+    """Builds the grant for a controller's new signing key.
+
+    Args:
+        state: The local state.
+        controller: The controller that owns the key.
+        domain: The root of the subtree in which the key is valid.
+        public_key: The raw public key.
+        first_incarnation: The first incarnation that may use the key. Defaults to the first unrevoked one.
+
+    Raises:
+        WrongState: If the key has already been granted.
+    """
+    revoked_incarnation = state.validity.bounds.sealed_incarnation(controller)
+    valid_from = first_incarnation or (revoked_incarnation + 1 if revoked_incarnation else 0)
     key_id = compute_key_id(public_key)
     for entitlement in state.keys.entitlements(controller, key_id):
-        if entitlement.domain == domain and entitlement.first_incarnation <= first and not sealed:
+        if (
+            entitlement.domain == domain
+            and entitlement.first_incarnation <= valid_from
+            and not revoked_incarnation
+        ):
             raise WrongState(
-                f"key {key_id} was granted to {controller} already", field="public_key"
+                f"key {key_id} has already been granted to {controller}", field="public_key"
             )
     return facts_pb2.KeyGrant(
         controller=controller,
         domain=domain,
         key_id=key_id,
         public_key=public_key,
-        first_incarnation=first,
+        first_incarnation=valid_from,
     )

@@ -1,11 +1,10 @@
-"""Transfers the role of master-of-record of a domain to another controller.
+"""Transfers a domain's authority to a new master-of-record.
 
-    planned:  settled -> next_master named -> released by the old master -> next master in force, one term later
-    forced:   settled -> next master in force, one term later
+    planned:  stable -> `next_master` is set -> the old master-of-record releases -> new term
+    forced:   stable -> new term
 
-Each step is derived from committed events. So a new master of the parent or of the domain continues where its
-predecessor stopped. A cancelled transfer also uses up a term. Otherwise a release for the earlier term could complete a
-later transfer.
+Every step is derived from committed events, so a transfer resumes after a failover on either controller. Cancelling a
+transfer also starts a new term. Otherwise, a stale release could complete a later transfer.
 """
 
 from __future__ import annotations
@@ -25,44 +24,50 @@ def authority_key(domain: str) -> Key[authority_pb2.AuthorityRecord]:
 
 
 def release_key(domain: str) -> Key[facts_pb2.AuthorityRelease]:
-    """Returns the key of the release by the outgoing master."""
+    """Returns the key under which the outgoing master-of-record releases a domain."""
     return Key(domain, f"domains/{domain}", AUTHORITY_RELEASE)
 
 
-def record_of(state: FederationState, domain: str) -> authority_pb2.AuthorityRecord:
-    """Returns the authority record in force. Raises `NotFound`."""
+def require_authority_record(state: FederationState, domain: str) -> authority_pb2.AuthorityRecord:
+    """Returns the domain's active authority record. Raises `NotFound` if the domain is unknown or retired."""
     if domain in state.authority.retired:
         raise NotFound(f"domain {domain} is retired", domain=domain)
     record = state.authority.records.get(domain)
     if record is None:
         raise NotFound(
-            f"no authority record of domain {domain!r} is known here; ask its parent's controller, or the root's",
+            f"no authority record found for domain {domain!r}; try the controller of its parent or of "
+            "the root domain",
             domain=domain,
         )
     return record
 
 
-def transferable(state: FederationState, domain: str) -> authority_pb2.AuthorityRecord:
-    """Returns the authority record in force of a domain that has a parent. Raises `NotFound` and `WrongState`."""
-    record = record_of(state, domain)
+def require_transferable(state: FederationState, domain: str) -> authority_pb2.AuthorityRecord:
+    """Returns the active authority record of a domain whose authority can be transferred.
+
+    Raises:
+        NotFound: If the domain is unknown or retired.
+        WrongState: If the domain is the root.
+    """
+    record = require_authority_record(state, domain)
     if not record.parent:
         raise WrongState(
-            f"{domain} is the root: its authority comes from the genesis and cannot be transferred",
+            f"cannot transfer authority for {domain}: it is the root domain, whose master-of-record is fixed",
             domain=domain,
         )
     return record
 
 
-def unknown_target(controller: str) -> NotFound:
-    """Returns the refusal of a transfer to a controller that is not known here, or not to the caller."""
+def unknown_target_error(controller: str) -> NotFound:
+    """Builds the error for a transfer target that is unknown or not visible to the caller."""
     return NotFound(
-        f"controller {controller!r} is not known here: no key was granted to it, or it serves a domain that you may "
-        "not read",
+        f"controller {controller!r} not found: it has not been granted a key, or you do not have "
+        "permission to read its domain",
         field="to_controller",
     )
 
 
-def transfer(
+def plan_transfer(
     state: FederationState,
     controller: str,
     domain: str,
@@ -71,30 +76,40 @@ def transfer(
     force: bool,
     reason: str,
 ) -> authority_pb2.AuthorityRecord:
-    """Returns the record with which `controller`, master of the parent domain, begins, cancels or forces a transfer.
+    """Validates a transfer request, and returns the authority record that starts, cancels or forces it.
 
-    The transfer is complete at once if it is forced, or if `controller` is also the master that would have to release
-    the domain. Raises `InvalidWrite`, `NotFound` and `WrongState`.
+    `controller` must be the parent domain's master-of-record. The transfer completes immediately if it is forced, or if
+    `controller` is also the outgoing master-of-record.
+
+    Raises:
+        InvalidWrite: If a forced transfer has no reason, or the target serves neither the domain nor an ancestor.
+        NotFound: If the domain or the target is unknown.
+        WrongState: If the domain is the root, or the transfer is already pending or complete.
     """
-    current = transferable(state, domain)
+    current = require_transferable(state, domain)
     if force and not reason:
         raise InvalidWrite(
-            "reason is required with force: it is what the audit log will say", field="reason"
+            "reason is required for a forced transfer, and is recorded in the audit log",
+            field="reason",
         )
-    served = state.keys.domain_of(to_controller)
-    if served is None:
-        raise unknown_target(to_controller)
-    if not state.authority.is_within(domain, served):
+    target_domain = state.keys.domain_of(to_controller)
+    if target_domain is None:
+        raise unknown_target_error(to_controller)
+    if not state.authority.is_within(domain, target_domain):
         raise InvalidWrite(
-            f"{to_controller} serves {served}, which is neither {domain} nor above it; name the controller of one of "
+            f"{to_controller} serves {target_domain}, which is neither {domain} nor one of its ancestors; "
+            "choose the controller of one of these domains: "
             f"{', '.join(reversed(state.authority.path_of(domain) or ()))}",
             field="to_controller",
         )
     if to_controller == (current.next_master or current.master_of_record) and not force:
         raise WrongState(
-            f"a transfer of {domain} to {to_controller} waits for the release by {current.master_of_record} already"
+            (
+                f"a transfer of {domain} to {to_controller} is already waiting for "
+                f"{current.master_of_record} to release the domain"
+            )
             if current.next_master
-            else f"{to_controller} is master-of-record of {domain} already",
+            else f"{to_controller} is already the master-of-record of {domain}",
             domain=domain,
             master_of_record=current.master_of_record,
         )
@@ -108,23 +123,22 @@ def transfer(
     )
 
 
-def releases_due(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
-    """Returns the releases that a controller must write.
-
-    It is master of the domain, another master is to follow, and it has not released the current term yet.
-    """
+def pending_releases(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
+    """Returns the releases that `controller` must write as the outgoing master-of-record of pending transfers."""
     return [
         facts_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
         for record in state.authority.records.values()
         if record.next_master
         and record.master_of_record == controller
-        and not _governs(state, record, controller)
+        and not _has_parent_authority(state, record, controller)
         and not is_released(state, record)
     ]
 
 
-def claims_due(state: FederationState, controller: str) -> list[authority_pb2.AuthorityRecord]:
-    """Returns the records that complete released transfers below the domains of which a controller is master."""
+def pending_completions(
+    state: FederationState, controller: str
+) -> list[authority_pb2.AuthorityRecord]:
+    """Returns the records with which `controller`, as the parent's master-of-record, completes released transfers."""
     return [
         next_authority_record(
             record,
@@ -135,21 +149,25 @@ def claims_due(state: FederationState, controller: str) -> list[authority_pb2.Au
         )
         for record in state.authority.records.values()
         if record.next_master
-        and _governs(state, record, controller)
+        and _has_parent_authority(state, record, controller)
         and (record.master_of_record == controller or is_released(state, record))
     ]
 
 
 def is_released(state: FederationState, record: authority_pb2.AuthorityRecord) -> bool:
-    """Tells whether the current master has released the term of a record."""
+    """Returns whether the record's master-of-record has released the domain for the record's term."""
     return any(
         write.origin.controller == record.master_of_record and write.body().term == record.term
         for write in state.siblings(release_key(record.domain))
     )
 
 
-def _governs(
+def _has_parent_authority(
     state: FederationState, record: authority_pb2.AuthorityRecord, controller: str
 ) -> bool:
-    above = state.authority.records.get(record.parent)
-    return above is not None and above.master_of_record == controller and not above.next_master
+    parent_record = state.authority.records.get(record.parent)
+    return (
+        parent_record is not None
+        and parent_record.master_of_record == controller
+        and not parent_record.next_master
+    )

@@ -27,7 +27,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Head, Receipt, check_received_run
+from federation.writes.receipt import Receipt, StreamHead, check_received_run
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -135,7 +135,7 @@ class Runs:
 
     def _why_refused(self, run: event_pb2.Run) -> str:
         state, stream = self._state, stream_from_message(run.stream)
-        head = Head(state.received(stream), state.chain_hash(stream))
+        head = StreamHead(state.received(stream), state.chain_hash(stream))
         return check_received_run(
             self._peer, self._identity.origin, stream, run, head, state, None
         ).reason

@@ -20,14 +20,19 @@ from federation.rules.authority import AutonomyPermission, WriteRoute
 from federation.rules.streams import own_stream
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
-from federation.sync.bundles import BundleChecker, Selection, held_positions, positions
+from federation.sync.bundles import (
+    BundleChecker,
+    BundleSelection,
+    clamp_peer_positions,
+    stream_positions,
+)
 from federation.sync.fork_search import chain_hash_at
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.placement import common_ancestor, move_node
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import streams_below
-from federation.writes.transfers import authority_key, transfer
+from federation.writes.stream_revocation import streams_in_subtree
+from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, domain_pb2
 from tests.federation_fixture import MemoryController, genesis_of, read_on
@@ -170,7 +175,7 @@ class Commands:
             state, me = context.proposal.state, context.proposal.identity.controller
             if context.unconfirmed:
                 raise AuthorityError("only the master-of-record of the parent may do this")
-            record = transfer(state, me, domain, to, force=bool(force), reason=force)
+            record = plan_transfer(state, me, domain, to, force=bool(force), reason=force)
             context.write(*authority_key(domain), record)
 
         self._execute(at, self._parents[domain], draft)
@@ -290,7 +295,7 @@ class Commands:
         """`revoke region-a zone-a1 10s`: a controller voids what one below it wrote in the last ten seconds."""
         above, ends = self._controllers[at], {}
         since_ms = above.now_ms - int(seconds.removesuffix("s")) * 1_000
-        for stream in streams_below(above.state, name, name):
+        for stream in streams_in_subtree(above.state, name, name):
             end = above.state.streams[stream].index.last_before(since_ms)
             ends[stream] = end, read_on(chain_hash_at(above.state, stream, end), above.read)
         above.expel(name, ends)
@@ -354,7 +359,7 @@ class Commands:
         """
         exporter, importer = self._controllers[at], self._controllers[to]
         scope, back = self._scope(at, to), self._scope(to, at)
-        selection = Selection(exporter.state, scope.is_sent, self._held.get((at, to), {}))
+        selection = BundleSelection(exporter.state, scope.is_sent, self._held.get((at, to), {}))
         runs: list[event_pb2.Run] = []
         while (reading := selection.next_reading()) is not None:
             selection.take(reading, [exporter.read(reading.first_offset)])
@@ -372,8 +377,8 @@ class Commands:
             importer.tell(f"takes nothing, because events are missing: {missing}")
             return
         importer.submit(lambda proposal: [proposal.receive(at, run) for run in runs])
-        self._held[to, at] = held_positions(
-            positions(exporter.state, scope.may_bring), importer.state
+        self._held[to, at] = clamp_peer_positions(
+            stream_positions(exporter.state, scope.may_bring), importer.state
         )
 
     def _scope(self, at: str, peer: str) -> LinkScope:

@@ -13,11 +13,11 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Identity, StreamId
 from federation.sync.effects import Ingest
-from federation.sync.fork_search import truncated_by_parent
+from federation.sync.fork_search import plan_parent_truncations
 from federation.sync.settings import PeerRole
-from federation.writes.due_records import confirm
-from federation.writes.lost_changes import show_lost_changes
-from federation.writes.placement import carry_late_writes
+from federation.writes.due_records import write_confirmations
+from federation.writes.lost_changes import write_deletion_conflicts
+from federation.writes.placement import copy_late_writes
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import sync_pb2
@@ -133,8 +133,8 @@ class Controller(MemoryController):
             reappend_masked,
             write_drops,
             write_conflicts,
-            show_lost_changes,
-            confirm,
+            write_deletion_conflicts,
+            write_confirmations,
             self._carry_late_writes,
             self._audit_observed,
         ):
@@ -142,7 +142,7 @@ class Controller(MemoryController):
 
     def _carry_late_writes(self, proposal: Proposal) -> None:
         for node in sorted({node for _, node in self.state.subjects_everywhere("nodes")}):
-            carry_late_writes(proposal, node)
+            copy_late_writes(proposal, node)
 
     def _audit_observed(self, proposal: Proposal) -> None:
         for record in self._pending_audit.records(20):
@@ -181,7 +181,7 @@ class End(Side):
             said = sync_pb2.Truncate()
             for stream, last in found.there.items():
                 said.streams.add(stream=stream_to_message(stream), sequence=last)
-            ends = read_on(truncated_by_parent(self._peer.state, said), self._peer.read)
+            ends = read_on(plan_parent_truncations(self._peer.state, said), self._peer.read)
             self._peer.submit(lambda p: truncate(p, ends, self.owner.name))
         is_over = self.closed is not None or self._began_with is not self.owner.state
         return is_over or found is not None

@@ -25,7 +25,7 @@ from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.transfers import authority_key, transfer
+from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import node_pb2
 from tests.simulation.history import SHARED_IDS
@@ -33,7 +33,7 @@ from tests.simulation.network import DOWN, SLOW_MS, UP
 from tests.simulation.world import InvariantViolated
 
 if TYPE_CHECKING:
-    from federation.writes.proposal import Built
+    from federation.writes.proposal import BuiltCommit
     from tests.simulation.fleet import Controller, Fleet
     from tests.simulation.simulated_log import LogCopy
 
@@ -206,7 +206,7 @@ class Backups:
 
     # Recording.
 
-    def note_commit(self, state: FederationState, origin: Origin, built: Built) -> None:
+    def note_commit(self, state: FederationState, origin: Origin, built: BuiltCommit) -> None:
         """A controller wrote something as `origin`. `state` is its state before."""
         self._check_end(origin.controller, built.commit.repair)
         overlay: dict[Key, tuple[Write, ...]] = {}
@@ -345,5 +345,5 @@ def repeat_transfer(proposal: Proposal, domain: str) -> None:
     """Starts a new term of a domain under the same master-of-record."""
     state, me = proposal.state, proposal.identity.controller
     master = state.authority.records[domain].master_of_record
-    record = transfer(state, me, domain, master, force=True, reason="a restore lost it")
+    record = plan_transfer(state, me, domain, master, force=True, reason="a restore lost it")
     proposal.write(*authority_key(domain), record, principal="user:operator")

@@ -19,7 +19,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.rules.authority import AutonomyPermission, WriteRoute
 from federation.state.deletions import VALUE_ASPECTS
 from federation.writes.proposal import Proposal
-from federation.writes.transfers import transfer
+from federation.writes.transfers import plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet
@@ -151,7 +151,7 @@ class Clients:
                 child.domain,
                 f"domains/{child.domain}",
                 AUTHORITY,
-                transfer(
+                plan_transfer(
                     proposal.state,
                     actor.name,
                     child.domain,

@@ -11,20 +11,25 @@ from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
 from federation.state.conflicts import build_conflict_record
 from federation.state.state import Applied
-from federation.sync.name_claims import give_up, withdrawals_due
+from federation.sync.name_claims import pending_withdrawals, write_withdrawals
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.due_records import (
-    confirm,
-    confirmations_due,
-    conflicts_due,
-    drops_due,
-    timestamp_caps_due,
+    conflicts_to_record,
+    pending_confirmations,
+    pending_drop_records,
+    pending_timestamp_caps,
+    write_confirmations,
 )
-from federation.writes.lost_changes import lost_changes_due, show_lost_changes
-from federation.writes.node_chains import clashes_due, record_clashes
+from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
+from federation.writes.node_chains import pending_collisions, record_collisions
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
-from federation.writes.transfers import authority_key, claims_due, release_key, releases_due
+from federation.writes.transfers import (
+    authority_key,
+    pending_completions,
+    pending_releases,
+    release_key,
+)
 from souverix.v1 import authority_pb2, domain_pb2
 
 if TYPE_CHECKING:
@@ -43,30 +48,30 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         or any(key.aspect == "authority_release" for key in applied.keys)
     ):
         me = replica.controller.name
-        if releases_due(state, me) or claims_due(state, me):
+        if pending_releases(state, me) or pending_completions(state, me):
             replica.submit(write_transfers, _ignore)
-    if timestamp_caps_due(state, replica.controller.domain):
+    if pending_timestamp_caps(state, replica.controller.domain):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
     if state.reappending.masked:
         replica.submit(reappend_masked, _ignore)
-    if any(drops_due(state, replica.controller.domain)):
+    if any(pending_drop_records(state, replica.controller.domain)):
         replica.submit(write_drops, _ignore)
-    if state.conflicts.due and conflicts_due(state, replica.controller.name):
+    if state.conflicts.due and conflicts_to_record(state, replica.controller.name):
         replica.submit(write_conflicts, _ignore)
-    if lost_changes_due(state, replica.controller.name):
-        replica.submit(show_lost_changes, _ignore)
-    if any(confirmations_due(state, replica.controller.name)):
-        replica.submit(confirm, _ignore)
-    if withdrawals_due(state, replica.controller.domain):
-        replica.submit(give_up, _ignore)
-    if clashes_due(state, "nodes/twin"):
-        replica.submit(partial(record_clashes, subject="nodes/twin"), _ignore)
+    if pending_lost_changes(state, replica.controller.name):
+        replica.submit(write_deletion_conflicts, _ignore)
+    if any(pending_confirmations(state, replica.controller.name)):
+        replica.submit(write_confirmations, _ignore)
+    if pending_withdrawals(state, replica.controller.domain):
+        replica.submit(write_withdrawals, _ignore)
+    if pending_collisions(state, "nodes/twin"):
+        replica.submit(partial(record_collisions, subject="nodes/twin"), _ignore)
     replica.controller.fleet.reconcile(replica, applied)
 
 
 def look_at_clocks(replica: Replica) -> None:
     """Limits timestamps from the future, as far as they can be detected now."""
-    if replica.is_leader and timestamp_caps_due(
+    if replica.is_leader and pending_timestamp_caps(
         replica.state, replica.controller.domain, _latest_ms(replica)
     ):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
@@ -136,30 +141,30 @@ def write_declaration(proposal: Proposal, child: Controller) -> None:
 def write_transfers(proposal: Proposal) -> None:
     """Releases and claims authority."""
     state, me = proposal.state, proposal.identity.controller
-    for release in releases_due(state, me):
+    for release in pending_releases(state, me):
         proposal.write(*release_key(release.domain), release, principal=f"controller:{me}")
-    for record in claims_due(state, me):
+    for record in pending_completions(state, me):
         proposal.write(*authority_key(record.domain), record, principal=f"controller:{me}")
 
 
 def write_caps(proposal: Proposal, latest_ms: int | None) -> None:
-    """Caps timestamps of clocks that were ahead; `latest_ms` as in `timestamp_caps_due`."""
+    """Caps timestamps of clocks that were ahead; `latest_ms` as in `pending_timestamp_caps`."""
     me = proposal.identity
-    for key, record in timestamp_caps_due(proposal.state, me.domain, latest_ms):
+    for key, record in pending_timestamp_caps(proposal.state, me.domain, latest_ms):
         proposal.write(*key, record, principal=f"controller:{me.controller}")
 
 
 def write_drops(proposal: Proposal) -> None:
     """Records which dropped events have not come back."""
     me = proposal.identity
-    for key, record in drops_due(proposal.state, me.domain):
+    for key, record in pending_drop_records(proposal.state, me.domain):
         proposal.write(*key, record, principal=f"controller:{me.controller}")
 
 
 def write_conflicts(proposal: Proposal) -> None:
     """Records conflicts."""
     state, me = proposal.state, proposal.identity.controller
-    for due in conflicts_due(state, me):
+    for due in conflicts_to_record(state, me):
         stands = state.conflicts.open_keys.get(due.key) == due.conflict_id
         proposal.write(
             due.key.domain,

@@ -22,10 +22,10 @@ from federation.sync.effects import (
 )
 from federation.sync.link.transport import PeerPath
 from federation.sync.name_claims import receive_on_link
-from federation.sync.outbox import LogReading
-from federation.sync.phases import Phase
-from federation.sync.session import Session
-from federation.sync.settings import PeerRole, Settings
+from federation.sync.outbox import ReadLog
+from federation.sync.phases import SyncPhase
+from federation.sync.session import SyncSession
+from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt, truncate
@@ -90,9 +90,9 @@ class Endpoint:
         self.child = connection.link.child
         link = connection.link
         path = link.paths.setdefault(replica.name, PeerPath())
-        self.session = Session(
+        self.session = SyncSession(
             replica.state,
-            Settings(
+            SyncSessionSettings(
                 controller=replica.controller.name,
                 replica=replica.name,
                 domain=replica.controller.domain,
@@ -118,7 +118,7 @@ class Endpoint:
     @property
     def is_syncing(self) -> bool:
         """Returns whether events are exchanged."""
-        return self.open and self.session.phase is Phase.SYNCING
+        return self.open and self.session.phase is SyncPhase.SYNCING
 
     def peer_clock_ms(self) -> int | None:
         """Returns the earliest time that the peer's clock can show, as far as known."""
@@ -188,7 +188,7 @@ class Endpoint:
                 )
                 self._bound_credit(effect.frame)
                 self.session.transport.put(effect.frame, is_backlog=effect.is_backlog)
-            elif isinstance(effect, LogReading):
+            elif isinstance(effect, ReadLog):
                 pending.extend(self._read(effect))
             elif isinstance(effect, Ingest):
                 self._ingest(effect)
@@ -242,19 +242,19 @@ class Endpoint:
         if credit and frame.HasField("hello"):
             frame.hello.credit_bytes = credit
 
-    def _read(self, effect: LogReading) -> Iterable[Effect]:
+    def _read(self, effect: ReadLog) -> Iterable[Effect]:
         world = self.replica.world
         if world.happens(SLOW_READ):
             self.replica.later(world.between(1, 8), self._read_late, effect)
             return ()
         return self._read_now(effect)
 
-    def _read_late(self, effect: LogReading) -> None:
+    def _read_late(self, effect: ReadLog) -> None:
         if self.open:
             self._perform(self._read_now(effect))
             self._announce_in_sync()
 
-    def _read_now(self, effect: LogReading) -> Iterable[Effect]:
+    def _read_now(self, effect: ReadLog) -> Iterable[Effect]:
         commits = self.replica.commits(effect.first_offset, self.replica.controller.read_commits)
         return self.session.read(commits, self._now())
 
@@ -361,18 +361,18 @@ class Endpoint:
     def _passed(self, frame: sync_pb2.Frame) -> None:
         state = self.replica.state
         if frame.HasField("find_fork"):
-            found = read_on(fork_search.answer(state, frame.find_fork), self._read_commit)
+            found = read_on(fork_search.answer_find_fork(state, frame.find_fork), self._read_commit)
             self._perform([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_run"):
-            shown = read_on(fork_search.show(state, frame.show_run), self._read_commit)
+            shown = read_on(fork_search.answer_show_run(state, frame.show_run), self._read_commit)
             self._perform([Send(sync_pb2.Frame(run_shown=shown))])
         elif frame.HasField("run_shown"):
             self._compare(frame.run_shown)
         elif frame.HasField("truncate"):
             streams = read_on(
-                fork_search.truncated_by_parent(state, frame.truncate), self._read_commit
+                fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit
             )
             peer = self.session.peer
             self.replica.submit(lambda p: truncate(p, streams, peer), _ignore)

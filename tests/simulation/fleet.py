@@ -15,7 +15,7 @@ from federation.state.state import Applied, FederationState
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
-from federation.writes.proposal import Built, Proposal
+from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.signing_blocked import blocked_reason
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
@@ -178,7 +178,7 @@ class Controller:
             self.fleet.world.chance.choice(running).become_leader()
             self.dial_soon()
 
-    def note_receipts(self, built: Built) -> None:
+    def note_receipts(self, built: BuiltCommit) -> None:
         """At the root: records the latest timestamp that a correct clock could have had when a run arrived (I7)."""
         if self.parent is not None:
             return

@@ -12,7 +12,7 @@ from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Key, StreamId
 from federation.state.state import FederationState
-from federation.writes.proposal import Built
+from federation.writes.proposal import BuiltCommit
 from souverix.internal.v1 import event_pb2
 from tests.simulation.world import InvariantViolated
 
@@ -101,7 +101,7 @@ class History:
     #: For restored logs: the first event under a number that was later used for another one.
     rewritten: defaultdict[Place, list[Write]] = field(default_factory=lambda: defaultdict(list))
 
-    def note_commit(self, controller: str, built: Built) -> None:
+    def note_commit(self, controller: str, built: BuiltCommit) -> None:
         """A controller's own events became durable."""
         for (stream, _), run in built.prepared.items():
             if stream.origin.controller != controller:

@@ -12,11 +12,11 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
     Position,
-    domain_below,
-    new_key,
-    position_now,
-    seal_of,
-    streams_below,
+    build_key_grant,
+    build_revocation,
+    last_valid_position,
+    require_downstream_domain,
+    streams_in_subtree,
 )
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
@@ -110,13 +110,15 @@ class Intrigue:
             )
             if decision.place is not WriteRoute.LOCAL:
                 return False
-            domain = domain_below(state, self._fleet.root.domain, child.name)
+            domain = require_downstream_domain(state, self._fleet.root.domain, child.name)
             positions = {
                 stream: self._position(replica, state, stream)
-                for stream in streams_below(state, child.name, domain)
+                for stream in streams_in_subtree(state, child.name, domain)
             }
-            sealed = seal_of(state, child.name, domain, positions, "taken over")
-            grant = new_key(state, child.name, domain, signer.public_key, sealed.incarnation + 1)
+            sealed = build_revocation(state, child.name, domain, positions, "taken over")
+            grant = build_key_grant(
+                state, child.name, domain, signer.public_key, sealed.incarnation + 1
+            )
             if child.signers[-1] is not signer:
                 # Another request overtook this one, whose key is now the newest.
                 child.signers.append(signer)
@@ -129,7 +131,7 @@ class Intrigue:
 
     def _position(self, replica: Replica, state: FederationState, stream: StreamId) -> Position:
         """Returns the last valid event here. For other lanes than control, sometimes an earlier one."""
-        last, chain_hash = position_now(state.streams[stream])
+        last, chain_hash = last_valid_position(state.streams[stream])
         if stream.lane is Lane.CONTROL or not self._world.happens(CUTS_BACK):
             return last, chain_hash
         ends = [(0, b"")]

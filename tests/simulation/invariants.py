@@ -13,7 +13,7 @@ from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import conflicting_writes
 from federation.state.deletions import VALUE_ASPECTS
 from federation.state.state import FederationState
-from federation.writes.due_records import conflicts_due
+from federation.writes.due_records import conflicts_to_record
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS, Tenure
@@ -500,7 +500,7 @@ def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     needed = set(due)
     if fleet.history.figures.removed:
         # Others than the master-of-record keep conflicts of values that were replaced since. Those can be removed.
-        own = (each.conflict_id for each in conflicts_due(live, controller.name))
+        own = (each.conflict_id for each in conflicts_to_record(live, controller.name))
         needed &= {*own, *live.conflicts.open_keys.values()}
     if not needed <= due_again <= due:
         _fail("I3", f"a replay of the log of {controller.name} finds other conflicts due")

@@ -26,9 +26,9 @@ from federation.state.moves import (
 )
 from federation.state.state import FederationState
 from federation.writes import moves
-from federation.writes.move_copies import move_nodes, nodes_left
-from federation.writes.moves import Phase, Trigger
-from federation.writes.placement import carry_late_writes, late_writes
+from federation.writes.move_copies import move_nodes, nodes_to_move
+from federation.writes.moves import MovePhase, MoveTrigger
+from federation.writes.placement import copy_late_writes, find_late_writes
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
@@ -93,7 +93,7 @@ class Moving:
                 move = DomainMove(
                     source=source, parent=parent, successor=self._domain, principal=PRINCIPAL
                 )
-                moves.order(proposal, move)
+                moves.start_move(proposal, move)
                 self._world.trace(
                     f"{self._coordinator.name} orders the move of {source} below {parent}"
                 )
@@ -110,8 +110,8 @@ class Moving:
 
     def _cancel(self) -> None:
         def draft(proposal: Proposal) -> None:
-            for move in moves.led_moves(proposal.state):
-                moves.advance(proposal, move, Trigger.CANCEL)
+            for move in moves.coordinated_moves(proposal.state):
+                moves.advance(proposal, move, MoveTrigger.CANCEL)
 
         if self._coordinator.leader is not None:
             self._coordinator.leader.submit(draft, _ignore)
@@ -185,14 +185,14 @@ class Moving:
         for move in known_moves(state):
             if me is self._coordinator:
                 self._lead(replica, move)
-            if moves.owes_end(state, move, me.domain):
-                replica.submit(partial(moves.state_end, move=move), _ignore)
+            if moves.must_report_cutoff(state, move, me.domain):
+                replica.submit(partial(moves.report_cutoff, move=move), _ignore)
             asked = {
-                Phase.ORDERED: move.parent,
-                Phase.OFFERED: move.source,
-                Phase.COPIED: move.successor,
+                MovePhase.ORDERED: move.parent,
+                MovePhase.OFFERED: move.source,
+                MovePhase.COPIED: move.successor,
             }
-            is_asked = asked.get(Phase(move.phase)) == me.domain
+            is_asked = asked.get(MovePhase(move.phase)) == me.domain
             if (
                 is_asked
                 and not read_reply(state, move, me.domain).order_id
@@ -209,30 +209,30 @@ class Moving:
     def _lead(self, replica: Replica, move: DomainMove) -> None:
         state = replica.state
         subjects = list(state.subjects_of(move.source, "nodes"))
-        if Phase(move.phase) in moves.COPYING_PHASES and (
-            left := nodes_left(state, move, subjects)
+        if MovePhase(move.phase) in moves.COPYING_PHASES and (
+            left := nodes_to_move(state, move, subjects)
         ):
             # One node in a commit, so that crashes come between them.
             replica.submit(
                 lambda proposal: move_nodes(proposal, move, left[:1], assignment_after_reparenting),
                 _ignore,
             )
-        elif moves.is_due(state, move):
+        elif moves.has_pending_work(state, move):
             replica.submit(partial(_lead_in_phase, move), _ignore)
         for subject in subjects:
-            if late_writes(state, state.controller, subject):
+            if find_late_writes(state, state.controller, subject):
                 replica.submit(partial(_carry, subject), _ignore)
 
     def _reply(self, me: Controller, move: DomainMove, proposal: Proposal) -> None:
         state = proposal.state
-        if read_reply(state, move, me.domain).order_id or moves.current(state, move) != move:
+        if read_reply(state, move, me.domain).order_id or moves.reload_move(state, move) != move:
             return
-        if Phase(move.phase) == Phase.ORDERED:
-            moves.reply(proposal, move, MoveReply(offer=ParentOffer(controller=me.name)))
-        elif Phase(move.phase) == Phase.OFFERED:
-            moves.close(proposal, move, me.signer_for(state).public_key)
+        if MovePhase(move.phase) == MovePhase.ORDERED:
+            moves.write_reply(proposal, move, MoveReply(offer=ParentOffer(controller=me.name)))
+        elif MovePhase(move.phase) == MovePhase.OFFERED:
+            moves.close_source(proposal, move, me.signer_for(state).public_key)
         else:
-            moves.reply(proposal, move, MoveReply(serves={}))
+            moves.write_reply(proposal, move, MoveReply(serves={}))
             for key, write in self._acknowledged:
                 if write.origin.controller == self._source.name and not state.siblings(
                     self._new(key)
@@ -247,12 +247,12 @@ class Moving:
         if not (self._is_ordered or known_moves(state)):
             return  # The order was lost with its replica, and never answered.
         [move] = known_moves(state)
-        if Phase(move.phase) == Phase.CANCELLED:
+        if MovePhase(move.phase) == MovePhase.CANCELLED:
             if pause_reason(_state(self._source), move.source) or self._successor is not None:
                 _fail(f"the move is cancelled, and {self._source.name} does not write again")
             return
-        if Phase(move.phase) != Phase.DONE or self._successor is None:
-            raise InvariantViolated("I23", f"the move stays {Phase(move.phase).name}")
+        if MovePhase(move.phase) != MovePhase.DONE or self._successor is None:
+            raise InvariantViolated("I23", f"the move stays {MovePhase(move.phase).name}")
         self._fleet.history.figures.moves += 1
         if move.source in state.authority.records:
             _fail(f"{move.source} is not retired")
@@ -314,13 +314,13 @@ class Moving:
 
 
 def _lead_in_phase(move: DomainMove, proposal: Proposal) -> None:
-    if moves.current(proposal.state, move).phase == move.phase:
+    if moves.reload_move(proposal.state, move).phase == move.phase:
         moves.coordinate(proposal, move)
 
 
 def _carry(subject: str, proposal: Proposal) -> None:
     """The controller's queue holds a node once. Here it may wait several times, so each gets a commit of its own."""
-    if carry_late_writes(proposal, subject):
+    if copy_late_writes(proposal, subject):
         proposal.close()
 
 

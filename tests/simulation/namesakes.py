@@ -17,7 +17,7 @@ from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEM
 from federation.events.identifiers import Key
 from federation.state.names import domains_with_collision, is_stranded
 from federation.state.state import FederationState
-from federation.sync.name_claims import serves_another
+from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
@@ -82,7 +82,7 @@ class Namesakes:
             return
         parent = world.chance.choice(parents)
         served_by = "shared-control" if world.happens(SERVED) else ""
-        if (path := table.path_of(parent)) is None or serves_another(state, served_by, domain):
+        if (path := table.path_of(parent)) is None or serves_other_domain(state, served_by, domain):
             return
         declaration = DomainDeclaration(
             domain=domain,

@@ -44,7 +44,7 @@ from federation.state.timestamp_caps import TimestampCaps
 from federation.storage.retention import SupersededEventFinder
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
-from federation.writes.domains import KnownStrategies
+from federation.writes.domains import ConflictStrategyCache
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
@@ -177,7 +177,7 @@ def _rank_by_present_strategy(original: Callable[..., Any]) -> Callable[..., Any
     def rank(state: FederationState, key: Any, write: Any) -> Any:
         if write.aspect not in ("policy", "desired_state", "node_spec"):
             return original(state, key, write)
-        present = KnownStrategies(state).is_last_write_wins(key.domain, key.aspect)
+        present = ConflictStrategyCache(state).is_last_write_wins(key.domain, key.aspect)
         weight = write_weight(unconfirmed=write.unconfirmed, last_write_wins=present)
         return original(state, key, write)._replace(weight=weight)
 
@@ -267,7 +267,7 @@ def _link_all_placements(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _stop_copying_at_the_end(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda state, move: (
-        moves_module.Phase(move.phase) != moves_module.Phase.DONE and original(state, move)
+        moves_module.MovePhase(move.phase) != moves_module.MovePhase.DONE and original(state, move)
     )
 
 

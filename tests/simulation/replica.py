@@ -18,7 +18,7 @@ from federation.rules.bounds import KnownInvalidations
 from federation.state.state import Applied, FederationState
 from federation.sync.settings import PeerRole
 from federation.writes.forwarded_requests import ForwardedRequests
-from federation.writes.proposal import Built, Proposal
+from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
 from tests.simulation import duties
@@ -85,7 +85,7 @@ class Replica:
         self._life = 0
         self._waiting: deque[tuple[Decide, Answer]] = deque()
         self._gathering = False
-        self.in_flight: tuple[Built, list[tuple[Answer, Any]]] | None = None
+        self.in_flight: tuple[BuiltCommit, list[tuple[Answer, Any]]] | None = None
         #: Requests in the commit that is being written.
         self._asked: list[tuple[Decide, Answer]] = []
         self._stalled: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
@@ -359,7 +359,9 @@ class Replica:
             else None
         )
 
-    def _reach_log(self, life: int, built: Built, known: tuple[FederationState, Origin]) -> None:
+    def _reach_log(
+        self, life: int, built: BuiltCommit, known: tuple[FederationState, Origin]
+    ) -> None:
         """The commit arrives at the log: also if its writer is paused, and half of the time if it has died. `known`
         is what the writer knew, and its origin.
         """
@@ -375,7 +377,7 @@ class Replica:
         else:
             self.world.after(1, self._wake_for, life, self._refused, (built,))
 
-    def _note_commit(self, built: Built, state: FederationState, origin: Origin) -> None:
+    def _note_commit(self, built: BuiltCommit, state: FederationState, origin: Origin) -> None:
         fleet = self.controller.fleet
         fleet.history.note_commit(self.controller.name, built)
         for run in built.prepared.values():
@@ -385,14 +387,14 @@ class Replica:
         if fleet.backups is not None:
             fleet.backups.note_commit(state, origin, built)
 
-    def _refused(self, built: Built) -> None:
+    def _refused(self, built: BuiltCommit) -> None:
         if self.in_flight is not None and self.in_flight[0] is built:
             gathered = self.in_flight[1]
             self.step_down()
             for answer, _ in gathered:
                 answer(None, NotLeader())
 
-    def _no_room(self, built: Built) -> None:
+    def _no_room(self, built: BuiltCommit) -> None:
         """The log was full, and the leadership is unchanged: clients get an error, all others try again."""
         if self.in_flight is None or self.in_flight[0] is not built:
             return
@@ -407,7 +409,7 @@ class Replica:
             self._gathering = True
             self.later(RETRY_MS, self._commit_next)
 
-    def _committed(self, built: Built) -> None:
+    def _committed(self, built: BuiltCommit) -> None:
         if self.in_flight is None or self.in_flight[0] is not built:
             return
         gathered = self.in_flight[1]

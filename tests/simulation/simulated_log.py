@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.writes.proposal import Built
+from federation.writes.proposal import BuiltCommit
 from souverix.internal.v1 import event_pb2
 from tests.simulation.world import InvariantViolated
 
@@ -37,7 +37,7 @@ class SimulatedLog:
         self.token += 1
         return self.token
 
-    def append(self, token: int, built: Built) -> bool:
+    def append(self, token: int, built: BuiltCommit) -> bool:
         """Makes a commit durable if the token is valid, and nobody else has written meanwhile."""
         if self._is_fenced(token) or built.commit.offset != len(self.commits):
             return False

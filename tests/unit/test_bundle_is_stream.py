@@ -20,7 +20,7 @@ from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId
 from federation.state.state import FederationState
-from federation.sync.bundles import BundleChecker, RunStatus, Selection
+from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
@@ -121,7 +121,7 @@ def selected(
     held: dict[StreamId, int],
     chance: random.Random,
 ) -> list[event_pb2.Run]:
-    selection = Selection(state, scope.is_sent, held)
+    selection = BundleSelection(state, scope.is_sent, held)
     runs: list[event_pb2.Run] = []
     while (reading := selection.next_reading()) is not None:
         at = reading.first_offset
@@ -223,14 +223,14 @@ def test_the_comparison_finds_a_planted_bug(
     name: str, wrong: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if wrong is not None:
-        monkeypatch.setattr(Selection, name, wrong(Selection.runs))
+        monkeypatch.setattr(BundleSelection, name, wrong(BundleSelection.runs))
     else:
-        original = Selection.__init__
+        original = BundleSelection.__init__
 
-        def cut_short(self: Selection, *arguments: Any) -> None:
+        def cut_short(self: BundleSelection, *arguments: Any) -> None:
             original(self, *arguments)
             self._end_offset -= 3
 
-        monkeypatch.setattr(Selection, "__init__", cut_short)
+        monkeypatch.setattr(BundleSelection, "__init__", cut_short)
     with pytest.raises(AssertionError):
         compared(play(0), random.Random(0), tmp_path)

@@ -58,7 +58,7 @@ def machines() -> list[Machine]:
             "Sync session",
             "federation/sync/phases.py",
             "A session between a child and its parent. Both sides use the same table.",
-            session_phases.Phase.HANDSHAKE,
+            session_phases.SyncPhase.HANDSHAKE,
             session_phases.TRANSITIONS,
             _frames_in_place(),
         ),
@@ -66,7 +66,7 @@ def machines() -> list[Machine]:
             "Move of a site",
             "federation/writes/moves.py",
             "The move of a domain below another parent, as the controller above both parents records it.",
-            moves.Phase.ORDERED,
+            moves.MovePhase.ORDERED,
             moves.TRANSITIONS,
         ),
         Machine(
@@ -208,7 +208,7 @@ def _frames_in_place() -> list[str]:
         "|---|---|---|",
         *(
             f"| {phase.name} | `{frame}` | {why} |"
-            for phase, frames in session_phases.ALLOWED.items()
+            for phase, frames in session_phases.ALLOWED_FRAMES.items()
             for frame, why in frames.items()
         ),
         "",

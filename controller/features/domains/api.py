@@ -69,7 +69,12 @@ from federation.events.identifiers import Key
 from federation.state.names import domains_with_collision
 from federation.state.state import Applied, FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
-from federation.writes.transfers import authority_key, transfer, transferable, unknown_target
+from federation.writes.transfers import (
+    authority_key,
+    plan_transfer,
+    require_transferable,
+    unknown_target_error,
+)
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
 
@@ -376,22 +381,22 @@ class DomainMethods(ServicePart):
     ) -> domain_pb2.TransferAuthorityResponse:
         """Begins, cancels or forces a transfer of the authority over a domain.
 
-        Raises the error of `unknown_target` if the caller may not see the target.
+        Raises the error of `unknown_target_error` if the caller may not see the target.
         """
         domain = check_id(request.domain, "domain")
         target = check_id(request.to_controller, "to_controller")
         check_text(request.reason, "reason")
-        parent = transferable(self._state, domain).parent
+        parent = require_transferable(self._state, domain).parent
         served = self._state.keys.domain_of(target) or UNKNOWN_DOMAIN
         is_above = self._state.authority.is_within(domain, served)
         if not is_above and not self._replica.authorizer.sees(caller)(served):
-            raise unknown_target(target)
+            raise unknown_target_error(target)
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag, authority_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE, parent)
             me = context.proposal.identity.controller
-            record = transfer(
+            record = plan_transfer(
                 self._state, me, domain, target, force=request.force, reason=request.reason
             )
             context.write(*authority_key(domain), record)

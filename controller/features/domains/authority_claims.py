@@ -17,7 +17,7 @@ from controller.rpc.past import HistoryReader, ReadLimitExceeded
 from controller.rpc.walk import HistoryWalk
 from controller.sync.peer_view import PeerView
 from federation.events.codec import Term, stream_from_message
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
@@ -60,7 +60,7 @@ async def claims_on(
     informed.update(
         peer.controller
         for peer in peers
-        if peer.phase is Phase.SYNCING and not (peer.debt is not None and peer.debt.events)
+        if peer.phase is SyncPhase.SYNCING and not (peer.debt is not None and peer.debt.events)
     )
     if replica.freshness.is_stale:
         return claims

@@ -25,7 +25,7 @@ from controller.rpc.services import ServicePart
 from controller.rpc.writes import write, write_as_parent
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.writes.domains import retire_domain
-from federation.writes.transfers import authority_key, record_of
+from federation.writes.transfers import authority_key, require_authority_record
 from souverix.v1 import authority_pb2, domain_pb2
 
 #: Shortest `SyncStrategy.frequency` in seconds. Links keep no finer time.
@@ -50,7 +50,7 @@ class Governance(ServicePart):
         if not (request.HasField("autonomy") or request.HasField("sync")):
             raise InvalidWrite("autonomy or sync is required", field="autonomy")
         check_sync(request.sync)
-        present = record_of(self._state, domain)
+        present = require_authority_record(self._state, domain)
         if not (present.parent and present.controller):
             why = "has no controller of its own" if present.parent else "is the root"
             raise WrongState(
@@ -62,7 +62,7 @@ class Governance(ServicePart):
             check_etag(request.etag, authority_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE)
             record = authority_pb2.AuthorityRecord()
-            record.CopyFrom(record_of(self._state, domain))
+            record.CopyFrom(require_authority_record(self._state, domain))
             record.reason = request.reason or record.reason
             if request.HasField("autonomy"):
                 record.autonomy.CopyFrom(request.autonomy)

@@ -12,8 +12,8 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import EXISTENCE, NAME_COLLISION, PLACEMENT
 from federation.state.names import COLLECTION
 from federation.state.state import Applied
-from federation.sync.name_claims import give_up, withdrawals_due
-from federation.writes.node_chains import clashes_due, record_clashes
+from federation.sync.name_claims import pending_withdrawals, write_withdrawals
+from federation.writes.node_chains import pending_collisions, record_collisions
 
 #: The key for all declined domains.
 DOMAINS = "domains"
@@ -44,5 +44,7 @@ class NameCollisions(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         if key == DOMAINS:
             own_domain = self.replica.config.controller.domain
-            return give_up if withdrawals_due(self.state, own_domain) else None
-        return partial(record_clashes, subject=key) if clashes_due(self.state, key) else None
+            return write_withdrawals if pending_withdrawals(self.state, own_domain) else None
+        return (
+            partial(record_collisions, subject=key) if pending_collisions(self.state, key) else None
+        )

@@ -26,7 +26,12 @@ from federation.events.identifiers import controller_id_for_domain
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import new_key, position_now, seal_of, streams_below
+from federation.writes.stream_revocation import (
+    build_key_grant,
+    build_revocation,
+    last_valid_position,
+    streams_in_subtree,
+)
 from souverix.agent.v1 import join_pb2
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.certificates import key_hash_of, to_der
@@ -77,10 +82,10 @@ def draft_replacement(
             "--ca-key if you use one",
             domain=domain,
         )
-    streams = streams_below(state, controller, domain)
-    positions = {stream: position_now(state.streams[stream]) for stream in streams}
-    sealed = seal_of(state, controller, domain, positions, reason)
-    grant = new_key(state, controller, domain, signing_key, sealed.incarnation + 1)
+    streams = streams_in_subtree(state, controller, domain)
+    positions = {stream: last_valid_position(state.streams[stream]) for stream in streams}
+    sealed = build_revocation(state, controller, domain, positions, reason)
+    grant = build_key_grant(state, controller, domain, signing_key, sealed.incarnation + 1)
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))
     subject, principal = f"controllers/{controller}", f"token:{token_id}"
     proposal.write(domain, subject, STREAM_SEALED, sealed, principal=principal)

@@ -38,7 +38,7 @@ from federation.errors import InvalidField, NotFound
 from federation.events.aspects import RELATIONSHIP
 from federation.events.identifiers import is_valid_id
 from federation.state.retirement import domains_retired_after
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from federation.writes.placement import common_ancestor
 from souverix.v1 import graph_pb2
 
@@ -210,7 +210,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         return frozenset(
             view.controller
             for view in self._peers()
-            if view.phase is Phase.SYNCING
+            if view.phase is SyncPhase.SYNCING
             and view.next_sync_ms is None  # Else it is held back on purpose.
             and view.debt is not None
             and view.debt.behind_ms >= CATCHING_UP_AFTER_MS

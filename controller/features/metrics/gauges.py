@@ -23,7 +23,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from souverix.formatting import enum_name
 from souverix.telemetry.port import Reading
 from souverix.v1.connectivity_pb2 import ConnectivityMode
@@ -131,7 +131,7 @@ class Gauges:
 
     def _peer_gauges(self) -> Iterator[GaugeValue]:
         for peer in self._links.peers():
-            yield catalogue.SYNC_SESSIONS, int(peer.phase is Phase.SYNCING), peer.controller
+            yield catalogue.SYNC_SESSIONS, int(peer.phase is SyncPhase.SYNCING), peer.controller
             if peer.next_sync_ms is not None:
                 next_in_s = max(0, peer.next_sync_ms - wall_clock_ms()) / 1000
                 yield catalogue.SYNC_NEXT, next_in_s, peer.controller

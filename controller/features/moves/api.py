@@ -34,7 +34,7 @@ from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.identifiers import controller_id_for_domain
 from federation.state.moves import is_binding, known_moves
 from federation.writes import moves
-from federation.writes.moves import OPEN_PHASES, Phase, Trigger
+from federation.writes.moves import OPEN_PHASES, MovePhase, MoveTrigger
 from federation.writes.placement import common_ancestor
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -87,7 +87,7 @@ class MoveMethods(ServicePart):
                 raise WrongState(f"{source} cannot move now: {'; '.join(found)}", domain=source)
             if self._replica.credentials is not None:
                 move.authority = to_der(published_cas(state, source)[0])
-            moves.order(context.proposal, move)
+            moves.start_move(context.proposal, move)
 
         def show(facts: Facts, reply: Any) -> None:
             reply.move.CopyFrom(move_message(state, move))
@@ -105,7 +105,7 @@ class MoveMethods(ServicePart):
         """Returns the last move of a domain. Raises `NotFound`."""
         move = self._required_move(request.domain, caller)
         message = move_message(self._state, move)
-        if Phase(move.phase) == Phase.DONE:
+        if MovePhase(move.phase) == MovePhase.DONE:
             absent = await over_nodes(
                 self._state, move.successor, lambda scan, some: absent_nodes(scan, move, some)
             )
@@ -119,8 +119,8 @@ class MoveMethods(ServicePart):
         """Gives a move up. Raises `WrongState` if it is too late, or if another controller coordinates it."""
 
         def cancel(proposal: Proposal, move: DomainMove) -> None:
-            if Phase(move.phase) != Phase.CANCELLED:
-                moves.advance(proposal, move, Trigger.CANCEL)
+            if MovePhase(move.phase) != MovePhase.CANCELLED:
+                moves.advance(proposal, move, MoveTrigger.CANCEL)
 
         reply: move_pb2.CancelMoveResponse = await self._change(request, caller, cancel)
         return reply
@@ -131,13 +131,13 @@ class MoveMethods(ServicePart):
         """Ends all open writers. Raises `WrongState` if it is too early, or if the move has another coordinator."""
 
         def close(proposal: Proposal, move: DomainMove) -> None:
-            if Phase(move.phase) != Phase.DONE:
+            if MovePhase(move.phase) != MovePhase.DONE:
                 raise WrongState(
-                    f"the move of {move.source} is {Phase(move.phase).name}; it can be closed only when it is DONE",
+                    f"the move of {move.source} is {MovePhase(move.phase).name}; it can be closed only when it is DONE",
                     domain=move.source,
                 )
             if move.open_writers:
-                moves.end_writers(proposal, move, list(move.open_writers))
+                moves.close_writers(proposal, move, list(move.open_writers))
 
         reply: move_pb2.CloseMoveResponse = await self._change(request, caller, close)
         return reply
@@ -153,7 +153,7 @@ class MoveMethods(ServicePart):
                 raise WrongState(
                     f"{move.coordinator} coordinates this move; ask it", domain=move.source
                 )
-            move.CopyFrom(moves.current(self._state, move))
+            move.CopyFrom(moves.reload_move(self._state, move))
             change(context.proposal, move)
 
         def show(facts: Facts, reply: Any) -> None:
@@ -174,7 +174,7 @@ class MoveMethods(ServicePart):
     def _has_effect(self, move: DomainMove) -> bool:
         """Tells whether a move is not cancelled, and is not only the word of a controller below."""
         is_real = is_binding(self._state, move) or self._state.authority.path_of(move.successor)
-        return bool(is_real) and Phase(move.phase) != Phase.CANCELLED
+        return bool(is_real) and MovePhase(move.phase) != MovePhase.CANCELLED
 
     def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
         """Raises `AccessDenied`. Rights in one region are not enough: a move changes both."""
@@ -199,8 +199,8 @@ class MoveMethods(ServicePart):
         ]
 
         def rank(move: DomainMove) -> tuple[bool, bool]:
-            binds = is_binding(self._state, move) and Phase(move.phase) != Phase.CANCELLED
-            return binds and move.source == domain, Phase(move.phase) in OPEN_PHASES
+            binds = is_binding(self._state, move) and MovePhase(move.phase) != MovePhase.CANCELLED
+            return binds and move.source == domain, MovePhase(move.phase) in OPEN_PHASES
 
         return max(reversed(found), key=rank, default=None)
 
@@ -241,7 +241,7 @@ class MoveMethods(ServicePart):
         """
         for other in known_moves(self._state):
             touches = {move.source, move.parent, move.successor} & {other.source, other.successor}
-            is_open = Phase(other.phase) in OPEN_PHASES and other.domain != other.parent
+            is_open = MovePhase(other.phase) in OPEN_PHASES and other.domain != other.parent
             is_in_way = is_open and (touches or other.parent == move.source)
             if is_in_way and is_binding(self._state, other):
                 raise WrongState(

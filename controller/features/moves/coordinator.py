@@ -17,8 +17,8 @@ from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
 from federation.state.state import Applied
 from federation.writes import moves
-from federation.writes.move_copies import declarations_due, move_nodes, nodes_left
-from federation.writes.placement import is_settled
+from federation.writes.move_copies import declarations_to_copy, move_nodes, nodes_to_move
+from federation.writes.placement import is_fully_processed
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import audit_pb2
@@ -38,7 +38,7 @@ class MoveCoordinator(Reconciler[int]):
 
     def begin(self) -> None:
         """Adds all moves."""
-        self._moves = {move.order_id: move for move in moves.led_moves(self.state)}
+        self._moves = {move.order_id: move for move in moves.coordinated_moves(self.state)}
         self.queue.add_all(self._moves)
 
     def note(self, applied: Applied) -> None:
@@ -54,20 +54,20 @@ class MoveCoordinator(Reconciler[int]):
         move = self._moves.get(key)
         if move is None:
             return None
-        if moves.Phase(move.phase) in moves.COPYING_PHASES:
+        if moves.MovePhase(move.phase) in moves.COPYING_PHASES:
             left = await over_nodes(
-                self.state, move.source, lambda scan, some: nodes_left(scan, move, some)
+                self.state, move.source, lambda scan, some: nodes_to_move(scan, move, some)
             )
             if left:
-                can_move = is_settled(self.state, move.source)
+                can_move = is_fully_processed(self.state, move.source)
                 return partial(self._move_nodes, move=move, left=left) if can_move else RETRY_S
-        return partial(self._lead, move=move) if moves.is_due(self.state, move) else None
+        return partial(self._lead, move=move) if moves.has_pending_work(self.state, move) else None
 
     def _move_nodes(
         self, proposal: Proposal, move: DomainMove, left: Sequence[str]
     ) -> PendingWrite | None:
         rest = move_nodes(
-            proposal, moves.current(self.state, move), left, assignment_after_reparenting
+            proposal, moves.reload_move(self.state, move), left, assignment_after_reparenting
         )
         return partial(self._move_nodes, move=move, left=rest) if rest else None
 
@@ -81,11 +81,11 @@ class MoveCoordinator(Reconciler[int]):
                 proposal.write(*key, marks, principal=move.principal)
 
     def _lead(self, proposal: Proposal, move: DomainMove) -> None:
-        before = moves.current(self.state, move)
+        before = moves.reload_move(self.state, move)
         if before.phase != move.phase:
             return  # Its nodes were not looked at in this phase.
-        is_done = moves.Phase(move.phase) is moves.Phase.DONE
-        late = declarations_due(self.state, before) if is_done else []
+        is_done = moves.MovePhase(move.phase) is moves.MovePhase.DONE
+        late = declarations_to_copy(self.state, before) if is_done else []
         if late:
             # The copies have the coordinator's signature, so only this entry tells who has written for the successor.
             writers = sorted({write.origin.controller for _, write in late})
@@ -96,10 +96,10 @@ class MoveCoordinator(Reconciler[int]):
             )
             self.audit(proposal, move.ancestor, record)
         if after := moves.coordinate(proposal, move):
-            if moves.Phase(after.phase) is moves.Phase.COPIED:
+            if moves.MovePhase(after.phase) is moves.MovePhase.COPIED:
                 self._exempt_revisions(proposal, move)
             record = audit_pb2.AuditRecord(
-                action=f"move.{moves.Phase(after.phase).name.lower()}",
+                action=f"move.{moves.MovePhase(after.phase).name.lower()}",
                 resource=f"domains/{move.source}",
                 details={"parent": move.parent, "successor": move.successor},
             )

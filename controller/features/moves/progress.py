@@ -13,7 +13,7 @@ from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
 from federation.events.identifiers import Key, controller_id_for_domain
 from federation.state.moves import read_reply
 from federation.state.state import FederationState
-from federation.writes.moves import Phase, can_declare
+from federation.writes.moves import MovePhase, can_declare
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2, move_pb2
 
@@ -71,26 +71,26 @@ def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
 
 def _waiting_for(state: FederationState, move: DomainMove) -> str:
     match move.phase:
-        case Phase.ORDERED | Phase.OFFERED if (
+        case MovePhase.ORDERED | MovePhase.OFFERED if (
             move.coordinator == state.controller and not can_declare(state, move)
         ):
             return (
                 f"somebody to cancel it: the id {move.successor} is taken, or a domain is retired"
             )
-        case Phase.ORDERED:
+        case MovePhase.ORDERED:
             return _answer_of(state, move, move.parent, f"to accept {move.successor}")
-        case Phase.OFFERED if not read_reply(state, move, move.source).HasField("closed"):
+        case MovePhase.OFFERED if not read_reply(state, move, move.source).HasField("closed"):
             return _answer_of(state, move, move.source, f"to reach {move.parent} and stop writing")
-        case Phase.OFFERED:
+        case MovePhase.OFFERED:
             return f"the last events of {move.source}"
-        case Phase.COPYING:
+        case MovePhase.COPYING:
             moved, known = (
                 sum(1 for _ in state.subjects_of(each, "nodes"))
                 for each in (move.successor, move.source)
             )
             of_all = f" of at most {known}" if known else ""
             return f"the copies: {moved}{of_all} nodes are moved"
-        case Phase.COPIED:
+        case MovePhase.COPIED:
             return f"{controller_id_for_domain(move.successor)} to start, and to receive the copies"
     return ""
 

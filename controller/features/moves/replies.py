@@ -27,7 +27,7 @@ from federation.events.identifiers import controller_id_for_domain
 from federation.state.moves import known_moves, read_reply
 from federation.state.state import Applied
 from federation.writes import moves
-from federation.writes.moves import START, Phase
+from federation.writes.moves import PROPOSAL_START, MovePhase
 from federation.writes.proposal import Proposal
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
@@ -58,9 +58,9 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         self._domain = replica.config.controller.domain
         #: By phase: the field of the move that names the domain whose controller is asked, and its step.
         self._steps: dict[int, tuple[str, Callable[[DomainMove], Awaitable[Answer]]]] = {
-            Phase.ORDERED: ("parent", self._offer),
-            Phase.OFFERED: ("source", self._close),
-            Phase.COPIED: ("successor", self._serve),
+            MovePhase.ORDERED: ("parent", self._offer),
+            MovePhase.OFFERED: ("source", self._close),
+            MovePhase.COPIED: ("successor", self._serve),
         }
 
     def begin(self) -> None:
@@ -77,8 +77,8 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         move = next(
             (m for m in known_moves(self.state) if (m.coordinator, m.order_id) == key), None
         )
-        if move is not None and moves.owes_end(self.state, move, self._domain):
-            return partial(moves.state_end, move=move)
+        if move is not None and moves.must_report_cutoff(self.state, move, self._domain):
+            return partial(moves.report_cutoff, move=move)
         if move is None or move.phase not in self._steps:
             return None
         asked, step = self._steps[move.phase]
@@ -93,7 +93,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
             # What follows the colon may change with each try.
             if problem.partition(":")[0] == given.problem.partition(":")[0]:
                 return RETRY_S
-            return partial(moves.reply, move=move, answer=MoveReply(problem=problem))
+            return partial(moves.write_reply, move=move, answer=MoveReply(problem=problem))
 
     async def _offer(self, move: DomainMove) -> Answer:
         """Raises `WrongState`, `CaUnavailable`, `TrustError`."""
@@ -109,7 +109,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
             offer.certificates.extend(
                 await issuer.sign(certify_successor, issuer.authority(), move, issuer.now())
             )
-        return partial(moves.reply, move=move, answer=MoveReply(offer=offer))
+        return partial(moves.write_reply, move=move, answer=MoveReply(offer=offer))
 
     async def _close(self, move: DomainMove) -> Answer:
         """Tries everything that the successor will need, because there is no way back later.
@@ -128,10 +128,13 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
         def close(proposal: Proposal) -> None:
             # The state does not show what earlier requests of this commit have begun.
-            drafted = {write.aspect for _, write in proposal.drafts_since(START)}
+            drafted = {write.aspect for _, write in proposal.drafts_since(PROPOSAL_START)}
             is_clear = drafted.isdisjoint(_WORK) and not self._blockers(move, proposal.wall_ms)
-            if is_clear and Phase(moves.current(self.state, move).phase) == Phase.OFFERED:
-                moves.close(proposal, move, self.replica.signer.public_key)
+            if (
+                is_clear
+                and MovePhase(moves.reload_move(self.state, move).phase) == MovePhase.OFFERED
+            ):
+                moves.close_source(proposal, move, self.replica.signer.public_key)
 
         return close
 
@@ -155,7 +158,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
     async def _serve(self, move: DomainMove) -> Answer:
         """A successor writes nothing until it has all copies (`federation.state.moves.pause_reason`)."""
-        return partial(moves.reply, move=move, answer=MoveReply(serves={}))
+        return partial(moves.write_reply, move=move, answer=MoveReply(serves={}))
 
     def _blockers(self, move: DomainMove, now_ms: int) -> list[str]:
         reader = self.state.authority.domain_served_by(move.coordinator) or move.ancestor

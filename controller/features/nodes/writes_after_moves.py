@@ -14,11 +14,11 @@ from controller.fleet.facts import home_of
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.state.state import Applied
 from federation.writes.placement import (
-    carry_late_writes,
-    finish_moves,
-    half_moves,
-    is_settled,
-    late_writes,
+    copy_late_writes,
+    find_late_writes,
+    find_partial_moves,
+    finish_partial_moves,
+    is_fully_processed,
 )
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
@@ -45,18 +45,18 @@ class WritesAfterMoves(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        if half_moves(self.state, self.me, key):
-            return partial(finish_moves, subject=key)
-        late = late_writes(self.state, self.me, key)
+        if find_partial_moves(self.state, self.me, key):
+            return partial(finish_partial_moves, subject=key)
+        late = find_late_writes(self.state, self.me, key)
         if not late:
             return None
-        can_carry = any(is_settled(self.state, late_key.domain) for late_key, _ in late)
+        can_carry = any(is_fully_processed(self.state, late_key.domain) for late_key, _ in late)
         return partial(self._carry, subject=key) if can_carry else RETRY_S
 
     def _carry(self, proposal: Proposal, subject: str) -> None:
         home = home_of(proposal, subject)
         with reassigning(proposal, home.domain, subject, self.principal) if home else nullcontext():
-            carried = carry_late_writes(proposal, subject)
+            carried = copy_late_writes(proposal, subject)
         if carried:
             record = audit_pb2.AuditRecord(
                 action="node.late_writes_copied",

@@ -25,8 +25,8 @@ from controller.sync.strategy import effective_sync_strategy
 from federation.errors import InvalidField, WrongState
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_to_message
-from federation.sync.lag import SyncDebt, debt_of
-from federation.sync.phases import Phase
+from federation.sync.lag import SyncDebt, compute_sync_debt
+from federation.sync.phases import SyncPhase
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import authority_pb2, child_limit_pb2, connectivity_pb2, controller_pb2
 from souverix.version import VERSION
@@ -60,7 +60,7 @@ class ControllerService(ServicePart):
         self, request: controller_pb2.ListPeersRequest, caller: Caller
     ) -> controller_pb2.ListPeersResponse:
         """Returns the parent and the children. Only the leader has links, so other replicas refuse."""
-        self._replica.journal()
+        self._replica.require_leader()
         peers = [await self._peer(view) for view in self._links.peers()]
         return controller_pb2.ListPeersResponse(peers=peers)
 
@@ -160,7 +160,7 @@ class ControllerService(ServicePart):
             timeout_s = min(request.timeout.ToTimedelta().total_seconds(), MAX_SYNC_TIMEOUT_S)
         if timeout_s <= 0:
             raise InvalidField("timeout", "must be longer than nothing; leave it out for 60 s")
-        self._replica.journal()
+        self._replica.require_leader()
         if self._replica.config.parent is None:
             raise WrongState(
                 "this is the root's controller: it has no parent to sync with; children dial it",
@@ -235,7 +235,7 @@ class ControllerService(ServicePart):
                 if field.name in _EXCHANGED
             },
         )
-        is_sending = view.phase is not Phase.CLOSED and view.next_sync_ms is None
+        is_sending = view.phase is not SyncPhase.CLOSED and view.next_sync_ms is None
         if debt is not None and not is_sending:
             peer.lag.ClearField("estimated_duration")
             peer.lag.ClearField("replay_eta")
@@ -248,16 +248,16 @@ class ControllerService(ServicePart):
         state = self._replica.state
         scope = get_bundle_peer(self._replica.config, state, controller).scope
         peer_positions = self._ledger.held(controller, state)
-        return debt_of(state.streams, peer_positions, scope.is_sent, 0.0, now_ms)
+        return compute_sync_debt(state.streams, peer_positions, scope.is_sent, 0.0, now_ms)
 
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:
     """Returns the state of a link. It is catching up while the peer lacks more than the reports of this tick."""
-    if view.phase is Phase.CLOSED and view.next_sync_ms is not None:
+    if view.phase is SyncPhase.CLOSED and view.next_sync_ms is not None:
         return controller_pb2.PEER_STATE_SCHEDULED
-    if view.phase is Phase.CLOSED:
+    if view.phase is SyncPhase.CLOSED:
         return controller_pb2.PEER_STATE_DISCONNECTED
-    if view.phase is not Phase.SYNCING:
+    if view.phase is not SyncPhase.SYNCING:
         return controller_pb2.PEER_STATE_HANDSHAKE
     behind = view.debt is not None and view.debt.events > 0 and not view.lacks_only_new_reports
     return controller_pb2.PEER_STATE_CATCHING_UP if behind else controller_pb2.PEER_STATE_LIVE

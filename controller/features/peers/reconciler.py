@@ -21,16 +21,21 @@ from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.conflicts import build_conflict_record, recorded_win_reason
 from federation.state.state import Applied
 from federation.writes.due_records import (
-    confirm,
-    confirmations_due,
-    conflicts_due,
-    drops_due,
-    timestamp_caps_due,
+    conflicts_to_record,
+    pending_confirmations,
+    pending_drop_records,
+    pending_timestamp_caps,
+    write_confirmations,
 )
-from federation.writes.lost_changes import lost_changes_due, show_lost_changes
+from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
-from federation.writes.transfers import authority_key, claims_due, release_key, releases_due
+from federation.writes.transfers import (
+    authority_key,
+    pending_completions,
+    pending_releases,
+    release_key,
+)
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2
 
@@ -92,7 +97,7 @@ class FederationReconciler(Reconciler[str]):
             or self.state.dropped.changes != self._drops_reported
             or self.state.confirmations.waiting
             or self.state.reappending.masked
-            or timestamp_caps_due(self.state, self._own_domain)
+            or pending_timestamp_caps(self.state, self._own_domain)
             or self.replica.membership_copies.has_work()
             or applied.of(AUTHORITY_RELEASE)
         ):
@@ -105,15 +110,15 @@ class FederationReconciler(Reconciler[str]):
     # Transfers of authority.
 
     def _transfer(self) -> ReconcileResult:
-        is_due = releases_due(self.state, self.me) or claims_due(self.state, self.me)
+        is_due = pending_releases(self.state, self.me) or pending_completions(self.state, self.me)
         return self._write_transfers if is_due else None
 
     def _write_transfers(self, proposal: Proposal) -> None:
-        for release in releases_due(self.state, self.me):
+        for release in pending_releases(self.state, self.me):
             proposal.write(*release_key(release.domain), release, principal=self.principal)
             details = {"term": str(release.term)}
             self._audit_transfer(proposal, "authority.released", release.domain, details)
-        for record in claims_due(self.state, self.me):
+        for record in pending_completions(self.state, self.me):
             proposal.write(*authority_key(record.domain), record, principal=self.principal)
             self._audit_transfer(
                 proposal, "authority.transferred", record.domain, _transfer_details(record)
@@ -128,7 +133,7 @@ class FederationReconciler(Reconciler[str]):
     # Timestamps in the future.
 
     def _caps_due(self) -> list[tuple[Key, facts_pb2.Admission]]:
-        return timestamp_caps_due(self.state, self._own_domain, self._latest_ms())
+        return pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
 
     def _cap_timestamps(self) -> ReconcileResult:
         return self._write_caps if self._caps_due() else CLOCK_CHECK_INTERVAL_S
@@ -155,13 +160,13 @@ class FederationReconciler(Reconciler[str]):
             self.audit(proposal, self._own_domain, record)
 
     def _record_drops(self) -> ReconcileResult:
-        if any(drops_due(self.state, self._own_domain)):
+        if any(pending_drop_records(self.state, self._own_domain)):
             return self._write_drops
         self._drops_reported = self.state.dropped.changes
         return None
 
     def _write_drops(self, proposal: Proposal) -> None:
-        for key, dropped in drops_due(self.state, self._own_domain):
+        for key, dropped in pending_drop_records(self.state, self._own_domain):
             proposal.write(*key, dropped, principal=self.principal)
             self.audit(proposal, key.domain, _drops_audit(dropped))
             if proposal.full:
@@ -173,10 +178,10 @@ class FederationReconciler(Reconciler[str]):
     # Conflicts.
 
     def _record_conflicts(self) -> ReconcileResult:
-        return self._write_conflicts if conflicts_due(self.state, self.me) else None
+        return self._write_conflicts if conflicts_to_record(self.state, self.me) else None
 
     def _write_conflicts(self, proposal: Proposal) -> None:
-        for due in conflicts_due(self.state, self.me)[:CONFLICTS_AT_ONCE]:
+        for due in conflicts_to_record(self.state, self.me)[:CONFLICTS_AT_ONCE]:
             is_open = self.state.conflicts.open_keys.get(due.key) == due.conflict_id
             record = build_conflict_record(due, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
@@ -194,10 +199,10 @@ class FederationReconciler(Reconciler[str]):
     # Confirmations of writes that were made in this controller's place.
 
     def _show_lost_changes(self) -> ReconcileResult:
-        return show_lost_changes if lost_changes_due(self.state, self.me) else None
+        return write_deletion_conflicts if pending_lost_changes(self.state, self.me) else None
 
     def _confirm(self) -> ReconcileResult:
-        return confirm if any(confirmations_due(self.state, self.me)) else None
+        return write_confirmations if any(pending_confirmations(self.state, self.me)) else None
 
     # Observed facts.
 

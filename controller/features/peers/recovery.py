@@ -30,7 +30,7 @@ from federation.events.identifiers import Lane
 from federation.state.state import Applied, FederationState
 from federation.sync.grants import Grant, admit
 from federation.writes.proposal import FULL_BYTES
-from federation.writes.stream_revocation import seal_of
+from federation.writes.stream_revocation import build_revocation
 from federation.writes.transfers import authority_key
 from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import StreamSealed
@@ -107,7 +107,7 @@ class MembershipConfirmation(ServicePart):
         """
         _check_request(request)
         replica, domain = self._replica, self._own_domain
-        replica.journal()  # A standby rejects the call.
+        replica.require_leader()
         resource = f"domains/{domain}"
         reason = request.reason or "preview"
         preview = self._preview()
@@ -275,7 +275,9 @@ class MembershipConfirmation(ServicePart):
                 positions = await valid_positions(
                     self._replica, each.controller, each.domain, since_ms
                 )
-                seals.append(seal_of(state, each.controller, each.domain, positions, reason))
+                seals.append(
+                    build_revocation(state, each.controller, each.domain, positions, reason)
+                )
         return seals
 
 

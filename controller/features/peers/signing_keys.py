@@ -29,11 +29,11 @@ from federation.events.identifiers import StreamId
 from federation.rules.root_succession import InvalidRootChain, RootChainMismatch, check_chain
 from federation.writes.stream_revocation import (
     Position,
-    domain_below,
-    new_key,
-    position_now,
-    seal_of,
-    streams_below,
+    build_key_grant,
+    build_revocation,
+    last_valid_position,
+    require_downstream_domain,
+    streams_in_subtree,
 )
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import TrustError
@@ -55,7 +55,7 @@ class SigningKeyService(ServicePart):
         Raises `WrongState` if signing is blocked, or if the file of the next key is unusable, and `InRecoveryMode`.
         """
         replica, keys = self._replica, self._replica.signer
-        replica.journal()  # A standby refuses.
+        replica.require_leader()
         me = replica.config.controller.id
         reply = signing_key_pb2.RotateSigningKeyResponse(controller=me, old_key_id=keys.key_id)
         if replica.signing_blocked:
@@ -98,12 +98,12 @@ class SigningKeyService(ServicePart):
         positions = await valid_positions(self._replica, controller, domain, since_ms)
 
         def decide(context: WriteContext) -> None:
-            sealed = seal_of(state, controller, domain, positions, request.reason)
+            sealed = build_revocation(state, controller, domain, positions, request.reason)
             context.write(domain, subject, STREAM_SEALED, sealed)
             if request.public_key:
                 check_public_key("public_key", request.public_key)
                 first = sealed.incarnation + 1
-                grant = new_key(state, controller, domain, request.public_key, first)
+                grant = build_key_grant(state, controller, domain, request.public_key, first)
                 _write_grant(context, grant)
 
         received = sum(state.streams[stream].received for stream in positions)
@@ -125,7 +125,7 @@ class SigningKeyService(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_public_key("public_key", request.public_key)
-            grant = new_key(self._state, request.controller, domain, request.public_key)
+            grant = build_key_grant(self._state, request.controller, domain, request.public_key)
             _write_grant(context, grant)
 
         def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
@@ -205,7 +205,9 @@ class SigningKeyService(ServicePart):
         self._replica.authorizer.check_domain(
             method_for_request(request), caller, served or UNKNOWN_DOMAIN
         )
-        return domain_below(state, find_root_domain(state, self._own_domain), controller)
+        return require_downstream_domain(
+            state, find_root_domain(state, self._own_domain), controller
+        )
 
 
 async def valid_positions(
@@ -216,9 +218,9 @@ async def valid_positions(
     That is the last valid event here, or the last one that arrived before `void_since_ms`. Raises `LogError`.
     """
     positions: dict[StreamId, Position] = {}
-    for stream in streams_below(replica.state, controller, domain):
+    for stream in streams_in_subtree(replica.state, controller, domain):
         stream_state = replica.state.streams[stream]
-        positions[stream] = position_now(stream_state)
+        positions[stream] = last_valid_position(stream_state)
         limit = replica.state.limit(stream)
         if limit is not None and stream_state.applied == limit.last:
             # Only the earlier revocation still knows the chain hash at which the valid events end.

@@ -11,7 +11,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.state.moves import is_before_cutoff
 from federation.state.state import Applied
-from federation.writes.moves import COPYING_PHASES, Phase, led_moves
+from federation.writes.moves import COPYING_PHASES, MovePhase, coordinated_moves
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
 
@@ -21,7 +21,7 @@ class TheftsAfterMoves(Reconciler[str]):
 
     def begin(self) -> None:
         """Adds all successors."""
-        self.queue.add_all(move.successor for move in led_moves(self.state))
+        self.queue.add_all(move.successor for move in coordinated_moves(self.state))
 
     def note(self, applied: Applied) -> None:
         """Adds all successors after a change of an authority. The declaration of a successor is one."""
@@ -31,8 +31,8 @@ class TheftsAfterMoves(Reconciler[str]):
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         before = read_domain_trust(self.state, key)
-        for move in led_moves(self.state):
-            has_kept_key = move.successor == key and Phase(move.phase) in COPYING_PHASES
+        for move in coordinated_moves(self.state):
+            has_kept_key = move.successor == key and MovePhase(move.phase) in COPYING_PHASES
             if has_kept_key and before and (theft := self._undeclared(move, before)):
                 return partial(self._declare, before=before, theft=theft)
         return None

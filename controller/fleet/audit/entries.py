@@ -15,7 +15,7 @@ from federation.events.aspects import AUDIT, DECLARED, EXISTENCE, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane
 from federation.events.merge import Siblings, pick_winner
-from federation.writes.proposal import Mark, Proposal
+from federation.writes.proposal import Proposal, Savepoint
 from souverix.internal.v1 import aspect_pb2
 from souverix.v1 import audit_pb2
 
@@ -73,7 +73,11 @@ _ReplacedValues = dict[tuple[str, str], dict[Aspect, Siblings]]
 
 
 def write_audit(
-    proposal: Proposal, record: audit_pb2.AuditRecord, *, domain: str, since: Mark | None = None
+    proposal: Proposal,
+    record: audit_pb2.AuditRecord,
+    *,
+    domain: str,
+    since: Savepoint | None = None,
 ) -> None:
     """Adds an audit entry that lists the changes that the current request has made to the entry's resource so far.
 
@@ -101,7 +105,7 @@ def write_audit(
 
 
 def audit_drafts(
-    proposal: Proposal, mark: Mark, record: audit_pb2.AuditRecord, domain: str
+    proposal: Proposal, mark: Savepoint, record: audit_pb2.AuditRecord, domain: str
 ) -> None:
     """Adds the audit entries for a client's write.
 
@@ -215,7 +219,7 @@ def add_changes(
     return size
 
 
-def _collect_replaced_values(proposal: Proposal, mark: Mark) -> _ReplacedValues:
+def _collect_replaced_values(proposal: Proposal, mark: Savepoint) -> _ReplacedValues:
     replaced: _ReplacedValues = {}
     for (domain, subject, aspect), siblings in proposal.replaced_since(mark).items():
         if aspect not in UNAUDITED_ASPECTS:

@@ -33,7 +33,7 @@ from federation.events.merge import compute_etag
 from federation.state.retirement import retirement_key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
-from federation.writes.domains import strategy_of
+from federation.writes.domains import effective_conflict_strategy
 from federation.writes.transfers import authority_key
 from souverix.v1 import domain_pb2
 
@@ -151,7 +151,7 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
     spec = facts.winner(spec_key)
     if spec is not None:
         resource.spec.CopyFrom(spec.body())
-        resource.effective_conflict_strategy = strategy_of(resource.spec)
+        resource.effective_conflict_strategy = effective_conflict_strategy(resource.spec)
         resource.update_time.CopyFrom(effective_time(facts, spec_key, spec))
         resource.unconfirmed = is_unconfirmed(facts, domain, spec)
     existence = EXISTENCE.read(facts, domain, subject)

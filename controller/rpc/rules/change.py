@@ -18,7 +18,7 @@ from controller.replica.writes import WriteContext
 from federation.events.codec import Write
 from federation.events.identifiers import B, Key
 from federation.events.merge import Siblings, pick_winner
-from federation.writes.proposal import Mark, Proposal
+from federation.writes.proposal import Proposal, Savepoint
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 class ProposalSnapshot:
     """A `Facts` view of a proposal that excludes the writes drafted after `mark`."""
 
-    def __init__(self, proposal: Proposal, mark: Mark) -> None:
+    def __init__(self, proposal: Proposal, mark: Savepoint) -> None:
         self.state = proposal.state
         self._proposal = proposal
         #: The keys written after the mark, in order, with their previous values.

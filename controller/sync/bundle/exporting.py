@@ -27,7 +27,7 @@ from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.data_policy import BLOBS, restricting_domain
-from federation.sync.bundles import Selection, positions
+from federation.sync.bundles import BundleSelection, stream_positions
 from federation.sync.grants import read_grant
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
@@ -111,7 +111,7 @@ class BundleExporter:
         for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
         await self._put_sboms()
-        selection = Selection(
+        selection = BundleSelection(
             self._replica.state, self._options.peer.scope.is_sent, self._options.held
         )
         # Selected runs are compressed and written while the next part of the log is read.
@@ -216,7 +216,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         audience_domain=options.peer.domain,
         counter=state.next_offset,
         incarnation=replica.incarnation,
-        held=positions(state, scope.may_bring),
+        held=stream_positions(state, scope.may_bring),
         key_endorsements=collect_endorsements(
             state.keys, KeyName(controller.id, controller.domain, key_id)
         ),

@@ -42,7 +42,12 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_succession import RootChainMismatch
 from federation.sync.bundle_forks import ChildVersions
-from federation.sync.bundles import BundleChecker, RunStatus, SecondPass, held_positions
+from federation.sync.bundles import (
+    BundleChecker,
+    RunStatus,
+    SecondPassVerifier,
+    clamp_peer_positions,
+)
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.writes.proposal import Proposal
@@ -394,7 +399,7 @@ class BundleImporter:
         reader: BundleReader,
         contents: _Contents,
         scope: LinkScope,
-        second_pass: SecondPass,
+        second_pass: SecondPassVerifier,
         result: controller_pb2.ImportResult,
     ) -> None:
         """Appends the events to the log in order, pipelining several proposals."""
@@ -431,7 +436,7 @@ class BundleImporter:
         return writer == state.controller and not state.keys.knows(writer, run.seal.key_id)
 
     async def _propose(
-        self, scope: LinkScope, second_pass: SecondPass, runs: Sequence[event_pb2.Run]
+        self, scope: LinkScope, second_pass: SecondPassVerifier, runs: Sequence[event_pb2.Run]
     ) -> CommitResult[list[_RunResult]]:
         """Submits runs to the journal as a sync session would, skipping runs that are already in the log."""
         state = self._replica.state
@@ -498,7 +503,7 @@ class BundleImporter:
     ) -> None:
         """Records which events the exporter and its ancestors have acknowledged."""
         state, durability = self._replica.state, self._replica.durability
-        positions = held_positions(manifest.held, state)
+        positions = clamp_peer_positions(manifest.held, state)
         positions |= {stream: version.last_sequence for stream, version in self._rejected.items()}
         own_positions = {
             s: sequence
@@ -508,7 +513,7 @@ class BundleImporter:
         result.events_acknowledged = sum(own_positions.values())
         await durability.advance(manifest.exporter_domain, positions)
         for level in manifest.acknowledged_upstream:
-            await durability.advance(level.durable_at, held_positions(level.positions, state))
+            await durability.advance(level.durable_at, clamp_peer_positions(level.positions, state))
         await asyncio.to_thread(
             self._ledger.imported,
             manifest,

@@ -16,7 +16,7 @@ from federation.errors import InvalidWrite
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
-from federation.sync.bundles import held_positions
+from federation.sync.bundles import clamp_peer_positions
 from souverix.internal.v1 import bundle_pb2, feeds_pb2, sync_pb2
 from souverix.trust.durable_files import write_durably
 
@@ -42,7 +42,7 @@ class BundleLedger:
     def held(self, controller: str, state: FederationState) -> dict[StreamId, int]:
         """Returns the stream positions that a peer has acknowledged, capped at the local log's positions."""
         peer = self._loaded().get(controller)
-        return {} if peer is None else held_positions(peer.held, state)
+        return {} if peer is None else clamp_peer_positions(peer.held, state)
 
     def incarnation_of(self, controller: str) -> int:
         """Returns the highest incarnation among a peer's imported bundles, or 0 if there are none."""

@@ -27,13 +27,13 @@ from federation.errors import PeerError
 from federation.events.chain import REMOVED, extend_chain, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.sync.bundle_forks import ChildVersions, rejected_by_parent
+from federation.sync.bundle_forks import ChildVersions, plan_bundle_truncations
 from federation.sync.fork_search import (
     ForkResult,
     PeerPosition,
     chain_hash_at,
-    holds,
-    last_in_common,
+    find_last_common,
+    has_position,
     peer_position,
 )
 from federation.writes.repair import adopt, truncate
@@ -62,7 +62,9 @@ class OwnStreamChecker:
             is_current = stream.origin.incarnation >= self._replica.incarnation
             if stream.origin.controller == self._replica.state.controller and is_current:
                 remote_position = peer_position(stream, position)
-                if not await search_log(self._replica, holds(self._replica.state, remote_position)):
+                if not await search_log(
+                    self._replica, has_position(self._replica.state, remote_position)
+                ):
                     lost_incarnation = max(lost_incarnation, stream.origin.incarnation)
         if lost_incarnation:
             await _start_incarnation(self._replica, lost_incarnation, self._peer)
@@ -100,7 +102,7 @@ class OwnStreamChecker:
         """
         state, truncation_points = self._replica.state, {}
         for stream, points in self._points.items():
-            last_common = await search_log(self._replica, last_in_common(state, points))
+            last_common = await search_log(self._replica, find_last_common(state, points))
             if last_common < min(self._heads[stream][0], state.received(stream)):
                 truncation_points[stream] = last_common
         if truncation_points:
@@ -143,7 +145,7 @@ async def drop_rejected_versions(replica: Replica, manifest: bundle_pb2.Manifest
     parent = manifest.exporter
     try:
         streams = await search_log(
-            replica, rejected_by_parent(replica.state, manifest.rejected_versions)
+            replica, plan_bundle_truncations(replica.state, manifest.rejected_versions)
         )
     except PeerError as error:
         raise _chain_conflict_error(

@@ -35,7 +35,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.data_policy import BLOBS, restricting_domain
 from federation.state.scan import StateScan
-from federation.sync.child_limits import Limited
+from federation.sync.child_limits import DataCategory
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.tasks import restart_on_failure, spawn
 from souverix.v1 import observation_pb2
@@ -206,7 +206,7 @@ class BlobExchange:
 
     def _has_used_limit(self, driver: SessionDriver) -> bool:
         waits = self._budgets.of(driver.session.peer).waits(monotonic_ms())
-        return any(wait.data is Limited.BLOBS for wait in waits)
+        return any(wait.data is DataCategory.BLOBS for wait in waits)
 
     async def _request_later(self, driver: SessionDriver, requests: _ChunkRequests) -> None:
         await asyncio.sleep(RETRY_S)
@@ -240,7 +240,7 @@ class BlobExchange:
             _log.warning("blob missing at the peer", extra=fields)
             return False
         if driver.is_child:
-            self._budgets.of(driver.session.peer).take(Limited.BLOBS, 0, len(chunk.data))
+            self._budgets.of(driver.session.peer).take(DataCategory.BLOBS, 0, len(chunk.data))
         try:
             await self._blobs.put(chunk.digest, chunk.data, chunk.domain)
         except BlobStoreError as error:

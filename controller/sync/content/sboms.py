@@ -30,7 +30,7 @@ from controller.sync.content.stored_sboms import (
 from controller.sync.driver import SessionDriver, monotonic_ms
 from federation.state.data_policy import BLOBS, PAYLOADS, restricting_domain
 from federation.state.state import FederationState
-from federation.sync.child_limits import Limited
+from federation.sync.child_limits import DataCategory
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
@@ -195,7 +195,7 @@ class SbomExchange:
         waits = (
             self._budgets.of(driver.session.peer).waits(monotonic_ms()) if driver.is_child else ()
         )
-        return any(wait.data is Limited.BLOBS for wait in waits)
+        return any(wait.data is DataCategory.BLOBS for wait in waits)
 
     def _fetch_if_due(self, driver: SessionDriver, sboms: Iterable[DeclaredSbom]) -> None:
         peer = self._peers[driver]
@@ -232,16 +232,17 @@ class SbomExchange:
             while peer.expected or not peer.chunks.empty():
                 chunk = await peer.chunks.get()
                 if driver.is_child:
-                    self._budgets.of(driver.session.peer).take(Limited.BLOBS, 0, len(chunk.data))
+                    self._budgets.of(driver.session.peer).take(
+                        DataCategory.BLOBS, 0, len(chunk.data)
+                    )
                 if not chunk.missing:
                     await store_chunk(
                         self._blobs, ContentClaim(sbom.domain, chunk.digest), chunk.data
                     )
         except (BlobStoreError, OSError):
+            # Drain the response, because the peer ignores new requests until it has finished this one.
             while peer.expected or not peer.chunks.empty():
-                await (
-                    peer.chunks.get()
-                )  # The peer takes no request before it has answered this one.
+                await peer.chunks.get()
             raise
 
     async def _answer(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:

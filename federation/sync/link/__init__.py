@@ -1,1 +1,1 @@
-"""What a session needs on a link that may be far or thin: packets, heartbeats, and the clock of the peer."""
+"""Support for high-latency and low-bandwidth sync links: packets, heartbeats and peer clock estimation."""

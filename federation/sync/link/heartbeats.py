@@ -1,4 +1,4 @@
-"""The heartbeats of one session: when one is due, when the peer counts as gone, and what its clock shows."""
+"""Sync session heartbeats, which detect a dead peer and measure its clock offset."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from federation.sync.link.peer_clock import PeerClock
 from federation.sync.link.transport import Transport
 from souverix.internal.v1 import sync_pb2
 
-#: A peer that is silent for this many of its heartbeat intervals counts as gone, unless the path needs more time.
-SILENT_HEARTBEATS = 3
+#: Number of silent heartbeat intervals after which a peer times out. Slow links get a longer timeout.
+MAX_MISSED_HEARTBEATS = 3
 
 
 class Heartbeats:
-    """`now_ms` is monotonic time, `clock` the hybrid clock."""
+    """The heartbeat state of one session. In all methods, `now_ms` is monotonic time and `clock` is the HLC."""
 
     def __init__(self, transport: Transport, interval_ms: int, peer_interval_ms: int) -> None:
-        #: True until the peer has said that no events wait there.
+        #: True from the peer's hello until it reports that its backlog is empty.
         self.peer_has_backlog = False
         self._interval_ms = interval_ms
-        self._silence_ms = SILENT_HEARTBEATS * peer_interval_ms
+        self._silence_ms = MAX_MISSED_HEARTBEATS * peer_interval_ms
         self._transport = transport
         self._clock = PeerClock(self._silence_ms)
         self._sent_ms = self._heard_ms = 0
-        #: When our hello was sent, until the next frame arrives; the time that this frame took.
+        #: When the local hello was sent (cleared by the next incoming frame), and the resulting round-trip time.
         self._greeted_ms: int | None = None
         self._handshake_ms: int | None = None
         #: The peer's last ping, and when it arrived.
@@ -32,18 +32,18 @@ class Heartbeats:
         self._sent_ms = self._heard_ms = now_ms
 
     def greet(self, hello: sync_pb2.Hello, now_ms: int) -> None:
-        """Makes our hello the first ping."""
+        """Marks the outgoing hello as the first ping."""
         hello.ping_ms = self._greeted_ms = self._sent_ms = now_ms
 
     def heard(self, now_ms: int) -> None:
-        """Records that something has arrived, be it only a fragment."""
+        """Records activity from the peer. Even a fragment of a frame counts."""
         self._heard_ms = now_ms
         if self._greeted_ms is not None:
             self._handshake_ms, self._greeted_ms = now_ms - self._greeted_ms, None
             self._transport.path.note_round_trip(self._handshake_ms / 1000, now_ms / 1000)
 
     def take_hello(self, hello: sync_pb2.Hello, now_ms: int) -> None:
-        """Handles the peer's hello. That of a parent answers ours."""
+        """Handles the peer's hello. A parent's hello is also the response to the first ping."""
         self.peer_has_backlog = True
         self._ping_ms, self._pinged_ms = hello.ping_ms, now_ms
         self._clock.note(hello.clock, now_ms, self._handshake_ms)
@@ -56,7 +56,10 @@ class Heartbeats:
         self._clock.note(heartbeat.clock, now_ms, round_trip_ms)
 
     def timed_out(self, now_ms: int) -> int | None:
-        """Returns the time of the peer's silence, if it now counts as gone. The next session then waits longer."""
+        """Returns how long the peer has been silent, in milliseconds, if it has timed out, or None otherwise.
+
+        A timeout also increases the timeout of the next session.
+        """
         path, silent_ms = self._transport.path, now_ms - self._heard_ms
         if silent_ms / 1000 < path.silence_limit_s(self._silence_ms / 1000):
             return None
@@ -64,11 +67,18 @@ class Heartbeats:
         return silent_ms
 
     def is_due(self, now_ms: int) -> bool:
-        """Tells whether a heartbeat must be sent. Other frames do not replace it, because they carry no clock."""
+        """Returns whether a heartbeat is due. Other frames are no substitute, because they carry no timestamp."""
         return now_ms - self._sent_ms >= self._interval_ms
 
     def frame(self, now_ms: int, clock: int, *, level: bool, has_backlog: bool) -> sync_pb2.Frame:
-        """Returns a heartbeat that is sent now."""
+        """Builds a heartbeat frame and restarts the heartbeat interval.
+
+        Args:
+            now_ms: The current monotonic time.
+            clock: The current HLC timestamp.
+            in_sync: Whether the peer has acknowledged everything that this side has to send.
+            has_backlog: Whether events are waiting to be sent.
+        """
         self._sent_ms = now_ms
         heartbeat = sync_pb2.Heartbeat(
             clock=clock,
@@ -81,5 +91,5 @@ class Heartbeats:
         return sync_pb2.Frame(heartbeat=heartbeat)
 
     def peer_clock_ms(self, now_ms: int, own_ms: int) -> int | None:
-        """Returns the time nearest to `own_ms` that the peer's clock can show (see `PeerClock.time_ms`)."""
+        """Estimates the peer's wall-clock time (see `PeerClock.time_ms`)."""
         return self._clock.time_ms(now_ms, own_ms)

@@ -26,7 +26,7 @@ from federation.rules.bounds import CHAIN_CONTRADICTED, KnownInvalidations
 from federation.rules.root_succession import root_keys_in_chain
 from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import FederationState
-from federation.writes.receipt import check_shape
+from federation.writes.receipt import validate_run
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.reader import BundleReader
@@ -310,7 +310,7 @@ def _runs(reader: BundleReader, *lanes: Lane) -> Iterator[tuple[StreamId, event_
         for run in content.runs:
             try:
                 stream = stream_from_message(run.stream)
-                check_shape(stream, run)
+                validate_run(stream, run)
             except InvalidWrite as error:
                 raise BundleRefused(Reason.MALFORMED, str(error)) from error
             if stream.lane in lanes:

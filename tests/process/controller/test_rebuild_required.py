@@ -22,7 +22,7 @@ from federation.rules.bounds import KnownInvalidations
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import seal_of
+from federation.writes.stream_revocation import build_revocation
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.federation_fixture import MemoryController
 from tests.processes import ProcessStarter, accepts_connections, free_port
@@ -55,7 +55,7 @@ def declare(proposal: Proposal, zone: MemoryController) -> None:
 
 
 def seal(proposal: Proposal, zone: MemoryController) -> str:
-    sealed = seal_of(proposal.state, zone.name, ZONE, {}, "taken over")
+    sealed = build_revocation(proposal.state, zone.name, ZONE, {}, "taken over")
     proposal.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, sealed, principal="x")
     return "sealed"
 

@@ -16,10 +16,10 @@ from federation.sync import grants
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
     Position,
-    new_key,
-    position_now,
-    seal_of,
-    streams_below,
+    build_key_grant,
+    build_revocation,
+    last_valid_position,
+    streams_in_subtree,
 )
 from souverix.v1 import authority_pb2, revocation_pb2
 from tests.federation_fixture import read_on
@@ -177,16 +177,16 @@ class Administrator:
         proposal.write(zone.domain, subject, REVOCATION, spec, principal=PRINCIPAL)
 
     def _seal(self, proposal: Proposal, zone: Controller, valid: dict[StreamId, Position]) -> int:
-        streams = streams_below(proposal.state, zone.name, zone.domain)
+        streams = streams_in_subtree(proposal.state, zone.name, zone.domain)
         positions = {stream: valid[stream] for stream in streams if stream in valid}
-        seal = seal_of(proposal.state, zone.name, zone.domain, positions, reason_for(zone))
+        seal = build_revocation(proposal.state, zone.name, zone.domain, positions, reason_for(zone))
         subject = f"controllers/{zone.name}"
         proposal.write(zone.domain, subject, STREAM_SEALED, seal, principal=PRINCIPAL)
         return seal.incarnation
 
     def _grant_key(self, proposal: Proposal, zone: Controller, first: int | None = None) -> None:
         public_key, subject = zone.next_signer().public_key, f"controllers/{zone.name}"
-        grant = new_key(proposal.state, zone.name, zone.domain, public_key, first)
+        grant = build_key_grant(proposal.state, zone.name, zone.domain, public_key, first)
         proposal.write(zone.domain, subject, KEY_GRANT, grant, principal=PRINCIPAL)
 
     def _submit(self, at: Controller, draft: Callable[[Proposal], None]) -> None:
@@ -214,7 +214,7 @@ class Administrator:
 
 def positions_of(state: FederationState) -> dict[StreamId, Position]:
     """Returns how far each stream is valid in a state."""
-    return {stream: position_now(held) for stream, held in state.streams.items()}
+    return {stream: last_valid_position(held) for stream, held in state.streams.items()}
 
 
 def _unknown_terms(state: FederationState) -> Iterator[str]:

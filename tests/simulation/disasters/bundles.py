@@ -6,8 +6,14 @@ from collections.abc import Generator
 from functools import partial
 from typing import Any
 
-from federation.sync.bundle_forks import ChildVersions, rejected_by_parent
-from federation.sync.bundles import BundleChecker, RunStatus, Selection, held_positions, positions
+from federation.sync.bundle_forks import ChildVersions, plan_bundle_truncations
+from federation.sync.bundles import (
+    BundleChecker,
+    BundleSelection,
+    RunStatus,
+    clamp_peer_positions,
+    stream_positions,
+)
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
@@ -38,7 +44,9 @@ def _repair(parent: Replica, child: Replica) -> bool:
         ChildVersions(_scope(parent, child), parent.identity.incarnation),
         child.controller.name,
     )
-    _search(parent, versions.begin(positions(child.state, _scope(child, parent).may_bring), ()))
+    _search(
+        parent, versions.begin(stream_positions(child.state, _scope(child, parent).may_bring), ())
+    )
     for run in _export(child, parent, is_full=True):
         _search(parent, versions.take(run))
     search = versions.compare()
@@ -54,7 +62,9 @@ def _repair(parent: Replica, child: Replica) -> bool:
         parent.submit(
             lambda p: truncate(p, result.here, peer, result.adopted_offset), lambda *_: None
         )
-    elif streams := _search(child, rejected_by_parent(child.state, versions.rejected.values())):
+    elif streams := _search(
+        child, plan_bundle_truncations(child.state, versions.rejected.values())
+    ):
         child.submit(lambda p: truncate(p, streams, parent.controller.name), lambda *_: None)
     else:
         return False
@@ -85,9 +95,11 @@ def _carry(exporter: Replica, importer: Replica) -> None:
 
 
 def _export(exporter: Replica, importer: Replica, *, is_full: bool) -> list[event_pb2.Run]:
-    held = [] if is_full else positions(importer.state, _scope(importer, exporter).may_bring)
-    selection = Selection(
-        exporter.state, _scope(exporter, importer).is_sent, held_positions(held, exporter.state)
+    held = [] if is_full else stream_positions(importer.state, _scope(importer, exporter).may_bring)
+    selection = BundleSelection(
+        exporter.state,
+        _scope(exporter, importer).is_sent,
+        clamp_peer_positions(held, exporter.state),
     )
     runs: list[event_pb2.Run] = []
     while (reading := selection.next_reading()) is not None:

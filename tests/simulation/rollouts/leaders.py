@@ -34,7 +34,12 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from federation.writes.placement import carry_late_writes, finish_moves, half_moves, late_writes
+from federation.writes.placement import (
+    copy_late_writes,
+    find_late_writes,
+    find_partial_moves,
+    finish_partial_moves,
+)
 from federation.writes.proposal import Proposal
 from souverix.v1 import command_pb2, connectivity_pb2
 from tests.simulation.rollouts.nodes import Node
@@ -208,10 +213,12 @@ class Leader:
                 self._submit(node, partial(self._write_assignment, node=node))
         self._set_deadline(node, followed.deadline_ms if followed else None)
         if node.moves:
-            if half_moves(state, self._me, subject):
-                self._replica.submit(partial(finish_moves, subject=subject), lambda *_: None)
-            elif late_writes(state, self._me, subject):
-                self._replica.submit(partial(carry_late_writes, subject=subject), lambda *_: None)
+            if find_partial_moves(state, self._me, subject):
+                self._replica.submit(
+                    partial(finish_partial_moves, subject=subject), lambda *_: None
+                )
+            elif find_late_writes(state, self._me, subject):
+                self._replica.submit(partial(copy_late_writes, subject=subject), lambda *_: None)
 
     def _write_assignment(self, proposal: Proposal, node: Node) -> None:
         if domain := self._own_domain_of(proposal, node):

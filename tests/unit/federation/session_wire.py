@@ -21,9 +21,9 @@ from federation.sync.effects import (
     Send,
 )
 from federation.sync.name_claims import receive_on_link
-from federation.sync.outbox import LogReading
-from federation.sync.session import Session
-from federation.sync.settings import PeerRole, Settings
+from federation.sync.outbox import ReadLog
+from federation.sync.session import SyncSession
+from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -48,9 +48,9 @@ class Side:
         **settings: object,
     ) -> None:
         self.controller = controller
-        self.session = Session(
+        self.session = SyncSession(
             controller.state,
-            Settings(
+            SyncSessionSettings(
                 controller=controller.name,
                 replica="r1",
                 domain=controller.identity.domain,
@@ -89,7 +89,7 @@ class Side:
             if isinstance(effect, Send):
                 self.sent.append(effect.frame)
                 self.outgoing.append(effect.frame.SerializeToString())
-            elif isinstance(effect, LogReading):
+            elif isinstance(effect, ReadLog):
                 first = effect.first_offset
                 end = min(first + self.commits_a_reading, len(self.controller.commits))
                 commits = [self.controller.read(offset) for offset in range(first, end)]
@@ -134,14 +134,15 @@ class Side:
 
     def _pass(self, frame: sync_pb2.Frame) -> None:
         if frame.HasField("find_fork"):
-            answer = fork_search.answer(self.controller.state, frame.find_fork)
+            answer = fork_search.answer_find_fork(self.controller.state, frame.find_fork)
             found = read_on(answer, self.controller.read)
             self.carry_out([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_run"):
             shown = read_on(
-                fork_search.show(self.controller.state, frame.show_run), self.controller.read
+                fork_search.answer_show_run(self.controller.state, frame.show_run),
+                self.controller.read,
             )
             self.carry_out([Send(sync_pb2.Frame(run_shown=shown))])
         elif frame.HasField("run_shown"):

@@ -26,7 +26,7 @@ from federation.state.applied import TRANSITION_ASPECTS
 from federation.state.deletions import VALUE_ASPECTS
 from federation.state.plain_writes import CORE_ASPECTS
 from federation.state.state import ACCUMULATING_ASPECTS
-from federation.writes.placement import CARRIED_ASPECTS
+from federation.writes.placement import MOVED_ASPECTS
 from federation.writes.proposal import CLOSING_ASPECTS
 from souverix.internal.v1 import aspect_pb2
 from souverix.v1 import policy_pb2
@@ -76,7 +76,7 @@ def test_released_aspects_are_treated_as_they_were() -> None:
         "deleted_with_their_subject": VALUE_ASPECTS,
         "automatic": with_deletion(aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS),
         "deletion_wins": with_deletion(aspect_pb2.DELETION_WINS),
-        "moved": CARRIED_ASPECTS,
+        "moved": MOVED_ASPECTS,
         "reports": REPORTED_ASPECTS,
         "transitions": TRANSITION_ASPECTS,
         "granting": GRANTING_ASPECTS,

@@ -20,7 +20,7 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import truncate
-from federation.writes.stream_revocation import domain_below
+from federation.writes.stream_revocation import require_downstream_domain
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
 from tests.examples import examples
@@ -197,11 +197,11 @@ def test_nobody_seals_the_streams_of_one_who_is_not_below(tree: Tree) -> None:
     sibling = controller_below(tree.region, "edge-a2-control", "edge-a2")
     tree.root.receive_from(tree.region)
     with pytest.raises(DomainOutOfScope):
-        domain_below(sibling.state, "edge-a2", tree.root.name)
+        require_downstream_domain(sibling.state, "edge-a2", tree.root.name)
     with pytest.raises(WrongState):
-        domain_below(tree.region.state, "region-a", tree.region.name)
+        require_downstream_domain(tree.region.state, "region-a", tree.region.name)
     with pytest.raises(NotFound):
-        domain_below(tree.region.state, "region-a", "nobody")
+        require_downstream_domain(tree.region.state, "region-a", "nobody")
 
 
 @pytest.mark.parametrize(

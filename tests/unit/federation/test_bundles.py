@@ -8,7 +8,13 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.sync.bundles import BundleChecker, RunStatus, Selection, held_positions, positions
+from federation.sync.bundles import (
+    BundleChecker,
+    BundleSelection,
+    RunStatus,
+    clamp_peer_positions,
+    stream_positions,
+)
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
@@ -45,7 +51,7 @@ def selected(
     controller: MemoryController, scope: LinkScope, held: dict[StreamId, int], step: int = 3
 ) -> Iterator[event_pb2.Run]:
     """The runs of a bundle, the log being read a few commits at a time."""
-    selection = Selection(controller.state, scope.is_sent, held)
+    selection = BundleSelection(controller.state, scope.is_sent, held)
     while (reading := selection.next_reading()) is not None:
         at = reading.first_offset
         commits = controller.commits[at : at + step]
@@ -82,9 +88,9 @@ def test_the_next_bundle_leaves_out_what_the_last_one_back_acknowledged(
 ) -> None:
     region.write_policy("region-a", "first")
     take_in(root, region.name, list(selected(region, up(region), {})))
-    said = positions(root.state, down(root).may_bring)
+    said = stream_positions(root.state, down(root).may_bring)
     region.write_policy("region-a", "second")
-    runs = list(selected(region, up(region), held_positions(said, region.state)))
+    runs = list(selected(region, up(region), clamp_peer_positions(said, region.state)))
     assert sum(len(run.events) for run in runs) == 1
 
 
@@ -97,7 +103,7 @@ def test_the_log_is_read_once_in_its_order(region: MemoryController) -> None:
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
         write_node(region, f"x{number}")
-    selection = Selection(region.state, up(region).is_sent, {})
+    selection = BundleSelection(region.state, up(region).is_sent, {})
     read: list[int] = []
     lanes: list[int] = []
     while (reading := selection.next_reading()) is not None:
@@ -120,7 +126,7 @@ def test_audit_does_not_go_down(root: MemoryController, region: MemoryController
 def test_what_is_written_while_a_bundle_is_made_is_the_next_ones(
     root: MemoryController, region: MemoryController
 ) -> None:
-    selection = Selection(region.state, up(region).is_sent, {})
+    selection = BundleSelection(region.state, up(region).is_sent, {})
     expected = sum(
         held.received for stream, held in region.state.streams.items() if up(region).is_sent(stream)
     )
@@ -217,22 +223,22 @@ def test_a_peer_that_holds_another_head_is_sent_that_stream_whole(
 ) -> None:
     [said] = [
         p
-        for p in positions(region.state, up(region).is_sent)
+        for p in stream_positions(region.state, up(region).is_sent)
         if Lane(p.stream.lane) is Lane.CONTROL and p.stream.controller == region.name
-    ] or positions(region.state, up(region).is_sent)[:1]
+    ] or stream_positions(region.state, up(region).is_sent)[:1]
     other = sync_pb2.StreamPosition()
     other.CopyFrom(said)
     other.chain_hash = bytes(32)
-    assert held_positions([other], region.state) == {}
-    assert len(held_positions([said], region.state)) == 1
+    assert clamp_peer_positions([other], region.state) == {}
+    assert len(clamp_peer_positions([said], region.state)) == 1
 
 
 def test_what_a_peer_holds_beyond_ours_counts_as_far_as_we_hold_it(
     region: MemoryController,
 ) -> None:
-    said = positions(region.state, up(region).is_sent)[0]
+    said = stream_positions(region.state, up(region).is_sent)[0]
     said.sequence += 10
-    [held] = held_positions([said], region.state).values()
+    [held] = clamp_peer_positions([said], region.state).values()
     assert held == said.sequence - 10
 
 

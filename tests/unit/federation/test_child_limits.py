@@ -6,7 +6,13 @@ import pytest
 
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Lane
-from federation.sync.child_limits import DAY_MS, ChildBudget, Limited, Measure, limit_of
+from federation.sync.child_limits import (
+    DAY_MS,
+    ChildBudget,
+    DataCategory,
+    LimitMeasure,
+    read_child_limit,
+)
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.federation_fixture import ROOT, START_MS, MemoryController
@@ -22,7 +28,7 @@ from tests.unit.federation.session_wire import (
 HOUR_MS = DAY_MS // 24
 
 
-def waiting(budget: ChildBudget, now_ms: int) -> set[Limited]:
+def waiting(budget: ChildBudget, now_ms: int) -> set[DataCategory]:
     return {wait.data for wait in budget.waits(now_ms)}
 
 
@@ -31,51 +37,51 @@ def waiting(budget: ChildBudget, now_ms: int) -> set[Limited]:
 
 def test_a_child_without_limits_never_waits() -> None:
     budget = ChildBudget(ChildLimit, {}, 0)
-    budget.take(Limited.REPORTS, 10**9, 10**12)
+    budget.take(DataCategory.REPORTS, 10**9, 10**12)
     assert budget.waits(0) == []
     assert budget.uses(0) == []
 
 
 def test_a_used_limit_continues_after_an_hour_and_says_so() -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=2400), {}, 0)
-    budget.take(Limited.REPORTS, 2399, 10**9)
+    budget.take(DataCategory.REPORTS, 2399, 10**9)
     assert budget.waits(0) == []
-    budget.take(Limited.REPORTS, 1, 0)
+    budget.take(DataCategory.REPORTS, 1, 0)
     (wait,) = budget.waits(0)
-    assert (wait.data, wait.until_ms) == (Limited.REPORTS, HOUR_MS + 1)
+    assert (wait.data, wait.until_ms) == (DataCategory.REPORTS, HOUR_MS + 1)
     assert wait.reason == "the limit of 2400 events a day for state and telemetry is used up"
-    assert waiting(budget, HOUR_MS - 1) == {Limited.REPORTS}
+    assert waiting(budget, HOUR_MS - 1) == {DataCategory.REPORTS}
     assert waiting(budget, HOUR_MS + 1) == set()
 
 
 def test_reports_do_not_hold_back_commands_and_audit() -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=100), {}, 0)
-    budget.take(Limited.REPORTS, 1000, 0)
-    assert waiting(budget, 0) == {Limited.REPORTS}
-    budget.take(Limited.RECORDS, 100, 0)
-    assert waiting(budget, 0) == {Limited.REPORTS, Limited.RECORDS}
+    budget.take(DataCategory.REPORTS, 1000, 0)
+    assert waiting(budget, 0) == {DataCategory.REPORTS}
+    budget.take(DataCategory.RECORDS, 100, 0)
+    assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.RECORDS}
 
 
 def test_bytes_and_blobs_have_limits_of_their_own() -> None:
     budget = ChildBudget(lambda: ChildLimit(event_bytes_per_day=1000, blob_bytes_per_day=10), {}, 0)
-    budget.take(Limited.REPORTS, 1, 1000)
-    assert waiting(budget, 0) == {Limited.REPORTS}
-    budget.take(Limited.BLOBS, 0, 10)
-    assert waiting(budget, 0) == {Limited.REPORTS, Limited.BLOBS}
+    budget.take(DataCategory.REPORTS, 1, 1000)
+    assert waiting(budget, 0) == {DataCategory.REPORTS}
+    budget.take(DataCategory.BLOBS, 0, 10)
+    assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.BLOBS}
 
 
 def test_what_an_earlier_process_counted_still_counts() -> None:
-    reports = Measure(Limited.REPORTS, in_bytes=False)
+    reports = LimitMeasure(DataCategory.REPORTS, in_bytes=False)
     budget = ChildBudget(lambda: ChildLimit(events_per_day=24), {reports: 24}, -6 * HOUR_MS)
     used = {use.measure: use.used for use in budget.uses(0)}
     assert used[reports] == 18
 
 
 def test_a_child_has_its_own_limit_or_that_of_every_child(root: MemoryController) -> None:
-    assert limit_of(root.state, ROOT, "region-a") == ChildLimit()
+    assert read_child_limit(root.state, ROOT, "region-a") == ChildLimit()
     declare(root, ChildLimit(events_per_day=1), ChildLimit(domain="region-b", events_per_day=2))
-    assert limit_of(root.state, ROOT, "region-a").events_per_day == 1
-    assert limit_of(root.state, ROOT, "region-b").events_per_day == 2
+    assert read_child_limit(root.state, ROOT, "region-a").events_per_day == 1
+    assert read_child_limit(root.state, ROOT, "region-b").events_per_day == 2
 
 
 # The session.
@@ -93,7 +99,7 @@ def declare(controller: MemoryController, *limits: ChildLimit) -> None:
 @pytest.fixture
 def budget(root: MemoryController) -> ChildBudget:
     """The budget of region-a at the root."""
-    return ChildBudget(lambda: limit_of(root.state, ROOT, "region-a"), {}, START_MS)
+    return ChildBudget(lambda: read_child_limit(root.state, ROOT, "region-a"), {}, START_MS)
 
 
 def linked(
@@ -131,7 +137,7 @@ def test_a_child_keeps_reports_beyond_its_limit_and_sends_commands(
     exchange(below, above)
     assert received(root, Lane.STATE) == 5
     assert versions(root, "region-a") == {"v7"}
-    assert [wait.data for wait in below.session.waits] == [Limited.REPORTS]
+    assert [wait.data for wait in below.session.waits] == [DataCategory.REPORTS]
     assert not below.session.is_in_sync
     assert below.session.debt(region.now_ms).events == 3
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 from federation.events.aspects import AUDIT, NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.sync.comparison import POSITIONS_PER_FRAME, Comparison
+from federation.sync.comparison import POSITIONS_PER_FRAME, LogComparison
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -13,16 +13,16 @@ def everything(_: str) -> bool:
     return True
 
 
-def compared(one: MemoryController, other: MemoryController) -> Comparison:
+def compared(one: MemoryController, other: MemoryController) -> LogComparison:
     """The comparison of the first, with the second's digests taken in."""
-    mine, theirs = Comparison(one.state, everything), Comparison(other.state, everything)
+    mine, theirs = LogComparison(one.state, everything), LogComparison(other.state, everything)
     mine.digests()
     for page in theirs.digests():
         mine.take_digests(page)
     return mine
 
 
-def positions(comparison: Comparison) -> dict[StreamId, int]:
+def positions(comparison: LogComparison) -> dict[StreamId, int]:
     return {
         stream_from_message(p.stream): p.sequence
         for page in comparison.positions()
@@ -70,7 +70,7 @@ def test_audit_stands_in_positions_always_and_in_digests_never() -> None:
 def test_domains_not_shared_are_not_told() -> None:
     root = root_controller()
     controller_below(root, "region-a-control", "region-a")
-    comparison = Comparison(root.state, lambda domain: domain == ROOT)
+    comparison = LogComparison(root.state, lambda domain: domain == ROOT)
     [page] = comparison.digests()
     assert [d.domain for d in page.digests] == [ROOT]
     assert {s.domain for s in positions(comparison)} == {ROOT}
@@ -79,10 +79,10 @@ def test_domains_not_shared_are_not_told() -> None:
 def test_equality_holds_for_what_the_digests_said_though_the_log_grew_since() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
-    mine = Comparison(root.state, everything)
+    mine = LogComparison(root.state, everything)
     mine.digests()
     root.write_policy(ROOT, "newer")
-    for page in Comparison(region.state, everything).digests():
+    for page in LogComparison(region.state, everything).digests():
         mine.take_digests(page)
     assert mine.equal_positions()[StreamId(ROOT, root.identity.origin, Lane.CONTROL)] == 1
 
@@ -98,12 +98,12 @@ def test_many_domains_come_in_pages_the_last_of_which_says_so() -> None:
             )
 
     root.submit(decide)
-    pages = Comparison(root.state, everything).digests()
+    pages = LogComparison(root.state, everything).digests()
     assert [(len(page.digests), page.last) for page in pages] == [
         (POSITIONS_PER_FRAME, False),
         (5, True),
     ]
-    told = Comparison(root.state, everything).positions()
+    told = LogComparison(root.state, everything).positions()
     assert [(len(page.positions), page.last) for page in told] == [
         (POSITIONS_PER_FRAME, False),
         (5, True),
@@ -112,6 +112,6 @@ def test_many_domains_come_in_pages_the_last_of_which_says_so() -> None:
 
 def test_controller_that_holds_nothing_still_says_so() -> None:
     stranger = MemoryController("new-control", "new", root_controller().root_signer)
-    comparison = Comparison(stranger.state, everything)
+    comparison = LogComparison(stranger.state, everything)
     assert [page.last for page in comparison.digests()] == [True]
     assert [page.last for page in comparison.positions()] == [True]

@@ -9,7 +9,7 @@ import pytest
 from federation.events import aspects
 from federation.events.aspects import CONFIRMATION
 from federation.events.identifiers import Key
-from federation.writes.due_records import confirmations_due
+from federation.writes.due_records import pending_confirmations
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -28,7 +28,7 @@ def confirm(controller: MemoryController) -> int:
     """Does what is due of confirmations; how many there were."""
 
     def decide(proposal: Proposal) -> int:
-        due = list(confirmations_due(controller.state, controller.name))
+        due = list(pending_confirmations(controller.state, controller.name))
         for key, body in due:
             proposal.write(*key, body, principal="controller:test")
         return len(due)

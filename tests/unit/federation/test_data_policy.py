@@ -8,7 +8,7 @@ from federation.events import aspects
 from federation.events.aspects import DOMAIN_SPEC, NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, restricting_domain
-from federation.sync.bundles import Selection
+from federation.sync.bundles import BundleSelection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.v1 import data_policy_pb2, domain_pb2, observation_pb2
@@ -106,7 +106,7 @@ def test_a_bundle_leaves_out_what_a_link_does(
     write_node(region, "region-a")
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT)
     scope.peer, scope.peer_domain = root.name, ROOT
-    selection = Selection(region.state, scope.is_sent, {})
+    selection = BundleSelection(region.state, scope.is_sent, {})
     lanes = set()
     while (reading := selection.next_reading()) is not None:
         selection.take(reading, region.commits[reading.first_offset :])

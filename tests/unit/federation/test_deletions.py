@@ -15,9 +15,9 @@ from federation.events.aspects import JOB, LIFECYCLE, ROLE_BINDING
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.deletions import VALUE_ASPECTS
-from federation.writes.due_records import confirm
-from federation.writes.lost_changes import show_lost_changes
-from federation.writes.transfers import authority_key, transfer
+from federation.writes.due_records import write_confirmations
+from federation.writes.lost_changes import write_deletion_conflicts
+from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import domain_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -76,7 +76,7 @@ def put(controller: MemoryController, *, exists: bool) -> None:
 def meet(root: MemoryController, zone: MemoryController) -> None:
     """Exchanges what both wrote. The master shows lost changes in between."""
     zone.receive_from(root)
-    zone.submit(show_lost_changes)
+    zone.submit(write_deletion_conflicts)
     root.receive_from(zone)
 
 
@@ -108,7 +108,7 @@ def test_after_a_forced_transfer_writes_of_the_former_master_hide_nothing(
     pair: Pair, deleted_by: str
 ) -> None:
     root, zone = pair
-    record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
+    record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
     root.write_policy(ZONE, "v2")
     if deleted_by == "new master":
@@ -116,10 +116,10 @@ def test_after_a_forced_transfer_writes_of_the_former_master_hide_nothing(
         root.submit(lambda p: p.write(*EXISTENCE, facts_pb2.Existence(), principal="user:a"))
     else:
         put(zone, exists=False)
-    root.submit(confirm)
+    root.submit(write_confirmations)
     root.receive_from(zone)
     assert root.state.lost_changes == {EXISTENCE[:2]}
-    root.submit(show_lost_changes)
+    root.submit(write_deletion_conflicts)
     assert not root.state.lost_changes
     assert EXISTENCE in root.state.conflicts.open_keys
 
@@ -239,13 +239,13 @@ def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion
     zone.set_strategy(ZONE, LAST_WRITE_WINS)
     key = Key(ZONE, "jobs/r", JOB)
     existence = created(pair, key)
-    record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
+    record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
     root.submit(lambda p: p.write(*existence, facts_pb2.Existence(), principal="user:a"))
     change(zone, key)
     root.now_ms = zone.now_ms
     root.receive_from(zone)
-    root.submit(show_lost_changes)
+    root.submit(write_deletion_conflicts)
     assert existence in root.state.conflicts.open_keys
     assert not is_there(root.state, *existence[:2])
 
@@ -255,10 +255,10 @@ def test_a_revoked_binding_stays_revoked_after_a_transfer(pair: Pair) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
     existence = created(pair, key)
     write(zone, existence, facts_pb2.Existence(exists=False))
-    record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
+    record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
     change(root, key)
     root.receive_from(zone)
-    root.submit(show_lost_changes)
+    root.submit(write_deletion_conflicts)
     assert existence in root.state.conflicts.open_keys
     assert not is_there(root.state, *existence[:2])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.sync.divergence import Divergence
+from federation.sync.divergence import DivergenceTracker
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
@@ -25,7 +25,7 @@ def test_a_new_key_of_the_root_repeats_the_comparison_if_only_the_zone_has_its_e
     if is_lost:
         root.set_back(backup)
     scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, zone.name, "zone")
-    divergence = Divergence(scope)
+    divergence = DivergenceTracker(scope)
     for stream, held in zone.state.streams.items():
         position = sync_pb2.StreamPosition(sequence=held.received, chain_hash=held.chain_hash)
         divergence.note_position(stream, position)

@@ -9,7 +9,7 @@ from federation.events.identifiers import Lane
 from federation.state.moves import MOVING_IN, known_moves, pause_reason
 from federation.writes import moves
 from federation.writes.move_copies import move_nodes
-from federation.writes.moves import Phase
+from federation.writes.moves import MovePhase
 from souverix.internal.v1.facts_pb2 import KeyGrant, Placement
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1.node_pb2 import ActualState
@@ -28,35 +28,35 @@ class Site:
         self.zone = zone = controller_below(self.region, "zone-control", "zone")
         root.receive_from(self.region)
         root.submit(
-            lambda p: moves.order(p, DomainMove(source="zone", parent=ROOT, successor="new"))
+            lambda p: moves.start_move(p, DomainMove(source="zone", parent=ROOT, successor="new"))
         )
         offer = MoveReply(offer=ParentOffer(controller=root.name))
-        root.submit(lambda p: moves.reply(p, self.move, offer))
-        assert self.coordinate() is Phase.OFFERED
+        root.submit(lambda p: moves.write_reply(p, self.move, offer))
+        assert self.coordinate() is MovePhase.OFFERED
         zone.receive_from(root)
         placed = Placement(domain="zone", epoch=1)
         zone.submit(lambda p: p.write("zone", NODE, PLACEMENT, placed, principal="user:test"))
         zone.submit(lambda p: p.write("zone", NODE, ACTUAL_STATE, REPORT, principal="node:n1"))
-        zone.submit(lambda p: moves.close(p, self.move, zone.signer.public_key))
+        zone.submit(lambda p: moves.close_source(p, self.move, zone.signer.public_key))
 
     @property
     def move(self) -> DomainMove:
         [move] = known_moves(self.root.state)
         return move
 
-    def coordinate(self) -> Phase:
+    def coordinate(self) -> MovePhase:
         """Lets the root do all that is due."""
         while True:
-            if Phase(self.move.phase) in moves.COPYING_PHASES:
+            if MovePhase(self.move.phase) in moves.COPYING_PHASES:
                 self.root.submit(lambda p: move_nodes(p, self.move, [NODE], lambda *_: None))
-            if not moves.is_due(self.root.state, self.move):
-                return Phase(self.move.phase)
+            if not moves.has_pending_work(self.root.state, self.move):
+                return MovePhase(self.move.phase)
             self.root.submit(lambda p: moves.coordinate(p, self.move))
 
     def successor(self) -> MemoryController:
         """Returns the zone's controller after its switch, with an empty log."""
         self.root.receive_from(self.zone)
-        assert self.coordinate() is Phase.COPIED
+        assert self.coordinate() is MovePhase.COPIED
         successor = MemoryController("new-control", "new", self.root.root_signer)
         successor.signer = self.zone.signer
         return successor
@@ -65,9 +65,9 @@ class Site:
         """Takes all steps. The region hears of none."""
         successor = self.successor()
         successor.receive_from(self.root)
-        successor.submit(lambda p: moves.reply(p, self.move, MoveReply(serves={})))
+        successor.submit(lambda p: moves.write_reply(p, self.move, MoveReply(serves={})))
         self.root.receive_from(successor)
-        assert self.coordinate() is Phase.DONE
+        assert self.coordinate() is MovePhase.DONE
 
 
 @pytest.fixture
@@ -91,16 +91,16 @@ def test_the_coordinator_waits_for_reports_that_the_last_event_of_the_source_has
     site: Site,
 ) -> None:
     receive_control_lane(site.root, site.zone)
-    assert site.coordinate() is Phase.OFFERED
+    assert site.coordinate() is MovePhase.OFFERED
     site.root.receive_from(site.zone)
-    assert site.coordinate() is Phase.COPIED
+    assert site.coordinate() is MovePhase.COPIED
     assert ACTUAL_STATE.read(site.root.state, "new", NODE) == REPORT
 
 
 def test_the_successor_waits_for_copies_that_the_last_step_has_overtaken(site: Site) -> None:
     successor = site.successor()
     receive_control_lane(successor, site.root)
-    assert [Phase(move.phase) for move in known_moves(successor.state)] == [Phase.COPIED]
+    assert [MovePhase(move.phase) for move in known_moves(successor.state)] == [MovePhase.COPIED]
     assert pause_reason(successor.state, "new") == MOVING_IN
     successor.receive_from(site.root)
     assert not pause_reason(successor.state, "new")
@@ -114,7 +114,7 @@ def test_the_coordinator_waits_for_writes_that_the_end_of_a_former_parent_has_ov
     site.finish()
     region.write_policy("zone", "cut off", unconfirmed=True)
     region.receive_from(root)
-    region.submit(lambda p: moves.state_end(p, site.move))
+    region.submit(lambda p: moves.report_cutoff(p, site.move))
     receive_control_lane(root, region, without="zone")
     site.coordinate()
     assert list(site.move.open_writers) == [region.name]

@@ -15,16 +15,16 @@ from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLAC
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.names import domains_with_collision, is_declined, is_stranded
-from federation.sync.bundles import BundleChecker, RunStatus, positions
-from federation.sync.child_limits import ChildBudget, Limited
+from federation.sync.bundles import BundleChecker, RunStatus, stream_positions
+from federation.sync.child_limits import ChildBudget, DataCategory
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
-from federation.writes.node_chains import clashes_due, record_clashes
+from federation.writes.node_chains import pending_collisions, record_collisions
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
-from federation.writes.transfers import authority_key, transfer
+from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.job_pb2 import JobSpec
@@ -101,7 +101,9 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
         write(ROOT, "jobs/r", EXISTENCE, facts_pb2.Existence(exists=True))
         write(ROOT, "jobs/r", JOB, JobSpec())
         for domain in ("a", "b"):
-            record = transfer(root.state, root.name, domain, root.name, force=True, reason="a test")
+            record = plan_transfer(
+                root.state, root.name, domain, root.name, force=True, reason="a test"
+            )
             write(*authority_key(domain), record)
 
     for region in (a, b):
@@ -171,7 +173,7 @@ def test_reports_of_a_new_domain_do_not_overtake_a_declaration_that_a_limit_hold
     root: MemoryController, b: MemoryController
 ) -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=10), {}, root.now_ms)
-    budget.take(Limited.RECORDS, 10, 0)
+    budget.take(DataCategory.RECORDS, 10, 0)
     declare_staging(b)
     connected(b, root, {"budget_of": lambda _: budget})
     assert not any(stream.domain == "staging" for stream in root.state.streams)
@@ -191,7 +193,9 @@ def test_a_bundle_with_a_loser_is_taken_without_it(
     root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
     assert versions(root, "b") == {"after"}
     assert is_declined(root.state, "b", "staging")
-    assert all(each.stream.domain != "staging" for each in positions(root.state, scope.may_bring))
+    assert all(
+        each.stream.domain != "staging" for each in stream_positions(root.state, scope.may_bring)
+    )
 
 
 def test_a_key_for_the_id_of_a_controller_above_is_declined(
@@ -242,7 +246,7 @@ def test_streams_that_one_child_leaves_waiting_keep_out_no_other(
     b: MemoryController,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("federation.writes.receipt.MAX_HELD_STREAMS", 1)
+    monkeypatch.setattr("federation.writes.receipt.MAX_BLOCKED_STREAMS", 1)
     write_node(a, "nowhere")
     root.receive_from(a)
     b.write_policy("b", "first")
@@ -262,9 +266,9 @@ def test_neither_an_earlier_timestamp_nor_a_higher_epoch_takes_a_node(
     sync(b, root)
     sync(a, root)
     assert home_of(root.state, NODE) == Home("b", 1)
-    root.submit(lambda p: record_clashes(p, NODE))
+    root.submit(lambda p: record_collisions(p, NODE))
     assert domains_with_collision(root.state, NODE) == ("a",)
-    assert not clashes_due(root.state, NODE)
+    assert not pending_collisions(root.state, NODE)
 
 
 def test_the_loser_does_not_get_the_id_while_the_owner_is_out_of_sight(
@@ -273,7 +277,7 @@ def test_the_loser_does_not_get_the_id_while_the_owner_is_out_of_sight(
     for region in (b, a):
         place(region)
         sync(region, root)
-    root.submit(lambda p: record_clashes(p, NODE))
+    root.submit(lambda p: record_collisions(p, NODE))
     for region in (a, b):
         declare_staging(region)
     move(b, "b", "staging")
@@ -293,8 +297,8 @@ def test_a_level_above_follows_the_nearest_common_ancestor(
     for run in (*own_runs(second), *own_runs(first)):
         root.receive(b.name, run)
     assert home_of(root.state, NODE) == Home("z2", 1)
-    assert not clashes_due(root.state, NODE)
-    b.submit(lambda p: record_clashes(p, NODE))
+    assert not pending_collisions(root.state, NODE)
+    b.submit(lambda p: record_collisions(p, NODE))
     sync(b, root)
     assert home_of(root.state, NODE) == Home("z1", 1)
 
@@ -310,6 +314,6 @@ def test_moves_that_arrive_in_another_order_are_no_clash(
         if run.stream.domain == "inner":
             root.receive(b.name, run)
     move(root, "inner", "a")
-    assert not clashes_due(root.state, NODE)
+    assert not pending_collisions(root.state, NODE)
     sync(b, root)
     assert home_of(root.state, NODE) == Home("a", 3)

@@ -8,13 +8,13 @@ from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.outbox import (
-    FAR_COMMITS,
+    CONTROL_SEEK_COMMITS,
     LEAD_BYTES,
     MAX_JOINED_BYTES,
     MAX_RUNS_PER_FRAME,
     PART_BYTES,
-    LogReading,
     Outbox,
+    ReadLog,
 )
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -78,7 +78,7 @@ def write_node(controller: MemoryController, name: str = "n1", size: int = 1) ->
 
 
 def commits_from(
-    controller: MemoryController, reading: LogReading, count: int = 1000
+    controller: MemoryController, reading: ReadLog, count: int = 1000
 ) -> list[event_pb2.Commit]:
     return controller.commits[reading.first_offset : reading.first_offset + count]
 
@@ -226,7 +226,7 @@ def test_line_is_not_idle_while_control_is_looked_for(region: MemoryController) 
 
 
 def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryController) -> None:
-    for _ in range(FAR_COMMITS + 10):
+    for _ in range(CONTROL_SEEK_COMMITS + 10):
         write_node(region)
     outbox = outbox_of(region, max_deferred_bytes=1)
     reading = outbox.next_reading()
@@ -236,7 +236,7 @@ def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryControl
 
     reading = outbox.next_reading()
 
-    assert reading == LogReading(region.state.next_offset - 1, control_only=True)
+    assert reading == ReadLog(region.state.next_offset - 1, control_only=True)
     assert outbox.take(reading, commits_from(region, reading))
     frame = outbox.next_frame(LEAD_BYTES)
     assert frame is not None

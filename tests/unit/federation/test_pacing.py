@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from federation.sync.pacing import BURST, holds_only_reports
+from federation.sync.pacing import BURST, has_only_reports
 from souverix.v1 import node_pb2
 from tests.components import running_app
 from tests.federation_fixture import MemoryController
@@ -33,7 +33,7 @@ def has_all(below: Side, above: Side) -> bool:
 def test_only_commits_of_nothing_but_reports_may_wait() -> None:
     spec = Key(DOMAIN, "nodes/n1", NODE_SPEC)
     commits: list[list[Key]] = [[REPORT], [REPORT, spec], []]
-    assert [holds_only_reports(AppliedCommit(0, keys)) for keys in commits] == [True, False, False]
+    assert [has_only_reports(AppliedCommit(0, keys)) for keys in commits] == [True, False, False]
 
 
 def test_the_first_reports_go_at_once_and_a_steady_flow_once_a_tick(

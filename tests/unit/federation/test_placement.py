@@ -8,15 +8,15 @@ from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.events.merge import conflicting_writes
-from federation.writes.due_records import timestamp_caps_due
+from federation.writes.due_records import pending_timestamp_caps
 from federation.writes.placement import (
-    carry_late_writes,
     common_ancestor,
-    finish_moves,
-    half_moves,
-    late_writes,
+    copy_late_writes,
+    find_late_writes,
+    find_partial_moves,
+    finish_partial_moves,
+    former_placements,
     move_node,
-    moved_away,
 )
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -140,12 +140,12 @@ def test_a_copy_made_after_the_clock_was_set_back_is_capped_like_its_original(
     true_ms = root.now_ms if was_ahead else root.now_ms + hour_ms
 
     def write_caps(proposal: Proposal) -> None:
-        for key, cap in timestamp_caps_due(root.state, ROOT, true_ms):
+        for key, cap in pending_timestamp_caps(root.state, ROOT, true_ms):
             proposal.write(*key, cap, principal="controller:root")
 
     root.submit(write_caps)
 
-    assert not timestamp_caps_due(root.state, ROOT, true_ms + 1)
+    assert not pending_timestamp_caps(root.state, ROOT, true_ms + 1)
     for domain in (OLD, NEW):
         key = Key(domain, NODE, DESIRED_STATE)
         (write,) = root.state.siblings(key)
@@ -197,8 +197,8 @@ def test_what_stood_at_the_move_is_not_late() -> None:
     fleet = Fleet()
     fleet.move()
 
-    assert late_writes(fleet.root.state, fleet.root.name, NODE) == []
-    assert [d for d, _ in moved_away(fleet.root.state, fleet.root.name, NODE)] == [OLD]
+    assert find_late_writes(fleet.root.state, fleet.root.name, NODE) == []
+    assert [d for d, _ in former_placements(fleet.root.state, fleet.root.name, NODE)] == [OLD]
 
 
 def test_late_write_that_saw_what_was_moved_supersedes_it_in_the_new_domain() -> None:
@@ -207,7 +207,7 @@ def test_late_write_that_saw_what_was_moved_supersedes_it_in_the_new_domain() ->
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
 
-    carried = fleet.root.submit(lambda p: carry_late_writes(p, NODE))
+    carried = fleet.root.submit(lambda p: copy_late_writes(p, NODE))
 
     assert carried == 1
     assert versions(fleet.root, NEW) == {"v2-late"}
@@ -220,7 +220,7 @@ def test_late_write_stands_beside_what_its_writer_had_not_seen() -> None:
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
 
-    fleet.root.submit(lambda p: carry_late_writes(p, NODE))
+    fleet.root.submit(lambda p: copy_late_writes(p, NODE))
 
     assert versions(fleet.root, NEW) == {"v5", "v2-late"}
 
@@ -230,10 +230,10 @@ def test_late_write_is_carried_once_even_after_it_was_superseded() -> None:
     fleet.move()
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
-    fleet.root.submit(lambda p: carry_late_writes(p, NODE))
+    fleet.root.submit(lambda p: copy_late_writes(p, NODE))
     set_version(fleet.root, "v6", NEW)
 
-    carried = fleet.root.submit(lambda p: carry_late_writes(p, NODE))
+    carried = fleet.root.submit(lambda p: copy_late_writes(p, NODE))
 
     assert carried == 0
     assert versions(fleet.root, NEW) == {"v6"}
@@ -249,7 +249,7 @@ def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
     )
     fleet.root.receive_from(fleet.old)
 
-    fleet.root.submit(lambda p: carry_late_writes(p, NODE))
+    fleet.root.submit(lambda p: copy_late_writes(p, NODE))
 
     winner = fleet.root.state.winner(Key(NEW, NODE, EXISTENCE))
     assert winner is not None
@@ -262,7 +262,7 @@ def test_only_the_mover_carries_late_writes() -> None:
     fleet.old.receive_from(fleet.root)
     set_version(fleet.old, "v2-late")
 
-    assert late_writes(fleet.old.state, fleet.old.name, NODE) == []
+    assert find_late_writes(fleet.old.state, fleet.old.name, NODE) == []
 
 
 def test_late_write_follows_a_node_that_moved_on() -> None:
@@ -273,8 +273,8 @@ def test_late_write_follows_a_node_that_moved_on() -> None:
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
 
-    while late_writes(fleet.root.state, fleet.root.name, NODE):
-        fleet.root.submit(lambda p: carry_late_writes(p, NODE))
+    while find_late_writes(fleet.root.state, fleet.root.name, NODE):
+        fleet.root.submit(lambda p: copy_late_writes(p, NODE))
 
     assert versions(fleet.root, "edge-a3") == {"v2-late"}
 
@@ -282,15 +282,15 @@ def test_late_write_follows_a_node_that_moved_on() -> None:
 def test_a_move_that_only_the_new_domain_has_kept_is_finished_with_the_writes_since() -> None:
     whole, fleet = Fleet(), Fleet()
     placement = whole.move()
-    assert not half_moves(whole.root.state, whole.root.name, NODE)
+    assert not find_partial_moves(whole.root.state, whole.root.name, NODE)
     fleet.root.submit(lambda p: p.write(NEW, NODE, PLACEMENT, placement, principal="user:alice"))
     fleet.old.now_ms += 100
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
 
-    fleet.root.submit(lambda p: finish_moves(p, NODE))
+    fleet.root.submit(lambda p: finish_partial_moves(p, NODE))
 
     assert PLACEMENT.read(fleet.root.state, OLD, NODE) == placement
     assert versions(fleet.root, NEW) == {"v2-late"}
-    assert not half_moves(fleet.root.state, fleet.root.name, NODE)
-    assert not late_writes(fleet.root.state, fleet.root.name, NODE)
+    assert not find_partial_moves(fleet.root.state, fleet.root.name, NODE)
+    assert not find_late_writes(fleet.root.state, fleet.root.name, NODE)

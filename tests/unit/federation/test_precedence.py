@@ -13,9 +13,9 @@ from federation.events import aspects
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
-from federation.writes.placement import carry_late_writes, move_node
+from federation.writes.placement import copy_late_writes, move_node
 from federation.writes.proposal import Proposal
-from federation.writes.transfers import authority_key, transfer
+from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, node_pb2
 from tests.components import app
@@ -55,7 +55,7 @@ class Fleet:
         """Has the root move the authority over the zone's domain."""
 
         def decide(proposal: Proposal) -> None:
-            record = transfer(
+            record = plan_transfer(
                 self.root.state, self.root.name, ZONE, to.name, force=True, reason="a test"
             )
             proposal.write(*authority_key(ZONE), record, principal="user:test")
@@ -215,7 +215,7 @@ def test_write_that_came_late_to_a_moved_node_does_not_win_against_its_new_maste
     fleet.zone.now_ms += 60_000
     set_version(fleet.zone, ZONE, "late")
     fleet.root.receive_from(fleet.zone)
-    assert fleet.root.submit(lambda p: carry_late_writes(p, NODE)) == 1
+    assert fleet.root.submit(lambda p: copy_late_writes(p, NODE)) == 1
     fleet.sync()
     for place in (fleet.root, fleet.other):
         assert version_at(place, OTHER) == "the new master's"

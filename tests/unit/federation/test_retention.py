@@ -12,7 +12,7 @@ from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_compact, compact_commits
-from federation.sync.fork_search import PeerPosition, holds
+from federation.sync.fork_search import PeerPosition, has_position
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
@@ -170,7 +170,9 @@ def test_versions_are_told_apart_where_hashes_are_unknown(
     if written_after_the_restore:
         stamp = region.clock.read(region.now_ms)
     position = PeerPosition(stream, third.sequence, b"x" * 32, stamp)
-    assert read_on(holds(region.state, position), region.read) is not written_after_the_restore
+    assert (
+        read_on(has_position(region.state, position), region.read) is not written_after_the_restore
+    )
 
 
 def test_numbers_stay(region: MemoryController) -> None:

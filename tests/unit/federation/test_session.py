@@ -8,8 +8,8 @@ import pytest
 
 from federation.events.aspects import AUDIT
 from federation.events.identifiers import Lane, StreamId
-from federation.sync.handshake import hello_of
-from federation.sync.phases import ALLOWED, TRANSITIONS, Phase, Step
+from federation.sync.handshake import build_hello
+from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import audit_pb2
@@ -29,30 +29,30 @@ def audit(controller: MemoryController, domain: str) -> None:
 
 
 def test_every_phase_but_the_last_has_a_way_on_and_a_way_out() -> None:
-    for phase in Phase:
+    for phase in SyncPhase:
         leads_to = {transition.to for (at, _), transition in TRANSITIONS.items() if at is phase}
-        if phase is Phase.CLOSED:
+        if phase is SyncPhase.CLOSED:
             assert leads_to == set()
         else:
-            assert Phase.CLOSED in leads_to
+            assert SyncPhase.CLOSED in leads_to
     order = [
-        TRANSITIONS[Phase.HANDSHAKE, Step.ADMITTED].to,
-        TRANSITIONS[Phase.COMPARING, Step.COMPARED].to,
-        TRANSITIONS[Phase.POSITIONING, Step.POSITIONED].to,
+        TRANSITIONS[SyncPhase.HANDSHAKE, SyncTrigger.ADMITTED].to,
+        TRANSITIONS[SyncPhase.COMPARING, SyncTrigger.COMPARED].to,
+        TRANSITIONS[SyncPhase.POSITIONING, SyncTrigger.POSITIONED].to,
     ]
-    assert order == [Phase.COMPARING, Phase.POSITIONING, Phase.SYNCING]
+    assert order == [SyncPhase.COMPARING, SyncPhase.POSITIONING, SyncPhase.SYNCING]
 
 
 def test_tables_give_a_reason_for_each_entry() -> None:
     assert all(transition.description for transition in TRANSITIONS.values())
-    assert all(reason for kinds in ALLOWED.values() for reason in kinds.values())
+    assert all(reason for kinds in ALLOWED_FRAMES.values() for reason in kinds.values())
 
 
 def test_tables_name_frames_of_the_contract() -> None:
     kinds = {f.name for f in sync_pb2.Frame.DESCRIPTOR.oneofs_by_name["kind"].fields}
-    allowed = {kind for phase in ALLOWED.values() for kind in phase}
+    allowed = {kind for phase in ALLOWED_FRAMES.values() for kind in phase}
     assert allowed == kinds - {"goodbye", "packet"}
-    assert set(ALLOWED) == set(Phase)
+    assert set(ALLOWED_FRAMES) == set(SyncPhase)
 
 
 # From the handshake to level.
@@ -63,7 +63,7 @@ def test_new_child_learns_its_place_and_both_become_level(
 ) -> None:
     region.write_policy("region-a", "v1")
     below, above = connected(region, root)
-    assert (below.session.phase, above.session.phase) == (Phase.SYNCING, Phase.SYNCING)
+    assert (below.session.phase, above.session.phase) == (SyncPhase.SYNCING, SyncPhase.SYNCING)
     assert (below.live, above.live) == (1, 1)
     assert region.state.authority.path_of("region-a") == (ROOT, "region-a")
     assert versions(root, "region-a") == {"v1"}
@@ -202,7 +202,7 @@ def test_a_child_cannot_ask_for_the_events_of_a_sibling(
 ) -> None:
     def asking(*arguments: Any) -> sync_pb2.Hello:
         """A hello with field 10, in which a child once named further domains."""
-        hello = hello_of(*arguments)
+        hello = build_hello(*arguments)
         hello.MergeFromString(b"\x52\x08region-b")
         return hello
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from federation.events.clock import ms_to_hlc
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from federation.sync.settings import HEARTBEAT_MS
 from souverix.internal.v1 import sync_pb2
 from tests.federation_fixture import MemoryController, controller_below
@@ -47,7 +47,7 @@ def test_session_that_is_not_kept_open_ends_once_both_sides_are_level(
     for side in (below, above):
         assert side.closed is not None
         assert side.closed.reason == sync_pb2.GOODBYE_REASON_LEVEL
-        assert side.session.phase is Phase.CLOSED
+        assert side.session.phase is SyncPhase.CLOSED
     assert below.session.last_in_sync_ms == region.now_ms
 
 
@@ -98,4 +98,4 @@ def test_silent_peer_is_given_up(root: MemoryController, stage: str) -> None:
     below.tick()
     assert below.closed is not None
     assert "silent" in below.closed.message
-    assert below.session.phase is Phase.CLOSED
+    assert below.session.phase is SyncPhase.CLOSED

@@ -14,9 +14,9 @@ from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.fork_search import (
     ForkResult,
     PeerPosition,
-    answer,
+    answer_find_fork,
     compare,
-    truncated_by_parent,
+    plan_parent_truncations,
 )
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -202,7 +202,7 @@ def test_a_child_keeps_no_version_that_was_given_up_if_the_parents_arrives_durin
     search = compare(region.state, incarnation, zone.name, [held], with_parent=False)
     outcome = read_on(search, region.read)
     while isinstance(outcome, sync_pb2.FindFork):
-        found = read_on(answer(zone.state, outcome), zone.read)
+        found = read_on(answer_find_fork(zone.state, outcome), zone.read)
         if outcome.streams[0].points:
             connected(region, root)
             assert region.state.received(stream) >= held.sequence
@@ -229,7 +229,9 @@ def test_a_child_has_no_other_version_if_its_events_and_more_arrive_during_the_s
     connected(region, root)
     assert region.state.received(stream) > held.sequence
     while isinstance(outcome, sync_pb2.FindFork):
-        outcome = read_on(search, region.read, read_on(answer(zone.state, outcome), zone.read))
+        outcome = read_on(
+            search, region.read, read_on(answer_find_fork(zone.state, outcome), zone.read)
+        )
     assert outcome == ForkResult()
 
 
@@ -278,10 +280,10 @@ def test_a_parent_may_not_have_streams_truncated_that_were_written_below(
     said = sync_pb2.Truncate()
     said.streams.add(stream=stream_to_message(stream_of(region)), sequence=0)
     with pytest.raises(PeerError, match="was written in this subtree"):
-        read_on(truncated_by_parent(region.state, said), region.read)
+        read_on(plan_parent_truncations(region.state, said), region.read)
     said = sync_pb2.Truncate()
     said.streams.add(stream=stream_to_message(stream_of(root)), sequence=0)
-    found = read_on(truncated_by_parent(region.state, said), region.read)
+    found = read_on(plan_parent_truncations(region.state, said), region.read)
     assert found == {stream_of(root): 0}
 
 

@@ -11,7 +11,7 @@ import pytest
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.sync.link.transport import MAX_FRAME_BYTES
-from federation.sync.replay import THIN_AFTER_MS
+from federation.sync.replay import SLOW_LINK_AFTER_MS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import node_pb2
@@ -165,9 +165,9 @@ def test_a_child_on_a_thin_line_gives_up_its_place_among_the_replays(
     places, last = Places(), write_noise(region, 1, 150, 2000)
     line = SlowLine(region, root, *THIN, replay_limit=places)
     line.below.sent[0].hello.backlog_events = 20_000
-    line.run(THIN_AFTER_MS / 2000)
+    line.run(SLOW_LINK_AFTER_MS / 2000)
     assert places.is_taken
-    line.run_until(lambda: not places.is_taken, THIN_AFTER_MS / 1000)
+    line.run_until(lambda: not places.is_taken, SLOW_LINK_AFTER_MS / 1000)
     assert root.state.winner(last) is None
 
 

@@ -9,8 +9,8 @@ import pytest
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.conflicts import conflict_values, recorded_win_reason
-from federation.writes.placement import carry_late_writes, move_node
-from federation.writes.transfers import authority_key, transfer
+from federation.writes.placement import copy_late_writes, move_node
+from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
 from tests.components import app
@@ -57,7 +57,7 @@ class Fleet:
     def transfer(self, domain: str) -> None:
         """Forces the authority over a domain up to its parent."""
         by = self.root if domain == REGION else self.region
-        record = transfer(by.state, by.name, domain, by.name, force=True, reason="a test")
+        record = plan_transfer(by.state, by.name, domain, by.name, force=True, reason="a test")
         by.submit(lambda p: p.write(*authority_key(domain), record, principal="user:a"))
 
     def move(self) -> None:
@@ -141,7 +141,9 @@ def test_a_master_that_a_deposed_parent_appointed_does_not_win_by_writing_later(
     root, region = fleet.root, fleet.region
     fleet.transfer(ZONE)
     fleet.transfer(REGION)
-    stays = transfer(root.state, root.name, ZONE, fleet.zone.name, force=True, reason="it stays")
+    stays = plan_transfer(
+        root.state, root.name, ZONE, fleet.zone.name, force=True, reason="it stays"
+    )
     root.submit(lambda p: p.write(*authority_key(ZONE), stays, principal="user:a"))
     fleet.write(fleet.zone, region)
     assert fleet.outcome() == ("zone", "LATER_TERM")
@@ -168,7 +170,7 @@ def test_a_late_write_in_the_old_domain_is_demoted(fleet: Fleet) -> None:
     fleet.write(fleet.other, domain=OTHER)
     fleet.write(fleet.zone)
     fleet.region.receive_from(fleet.zone)
-    assert fleet.region.submit(lambda p: carry_late_writes(p, NODE)) == 1
+    assert fleet.region.submit(lambda p: copy_late_writes(p, NODE)) == 1
     assert fleet.outcome(OTHER) == ("other", "OTHER_RANKS_LAST")
 
 

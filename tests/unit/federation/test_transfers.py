@@ -10,10 +10,10 @@ from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import (
     authority_key,
-    claims_due,
+    pending_completions,
+    pending_releases,
+    plan_transfer,
     release_key,
-    releases_due,
-    transfer,
 )
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -25,7 +25,7 @@ def tree() -> tuple[MemoryController, MemoryController]:
 
 
 def begin(top: MemoryController, to: str, *, force: bool = False) -> authority_pb2.AuthorityRecord:
-    record = transfer(top.state, top.name, "region-a", to, force=force, reason="drill")
+    record = plan_transfer(top.state, top.name, "region-a", to, force=force, reason="drill")
     top.submit(lambda p: p.write(*authority_key("region-a"), record, principal="user:op"))
     return record
 
@@ -34,9 +34,9 @@ def settle(controller: MemoryController) -> int:
     """Writes what is due; how much it was."""
     me, state = controller.name, controller.state
     due: list[tuple[Key, Message]] = [
-        (release_key(release.domain), release) for release in releases_due(state, me)
+        (release_key(release.domain), release) for release in pending_releases(state, me)
     ]
-    due += [(authority_key(record.domain), record) for record in claims_due(state, me)]
+    due += [(authority_key(record.domain), record) for record in pending_completions(state, me)]
     for key, body in due:
         controller.submit(partial(_write, key=key, body=body))
     return len(due)
@@ -78,7 +78,7 @@ def test_calling_off_takes_a_term_and_keeps_the_tenure_unbroken() -> None:
     assert (record.term, list(record.since), record.next_master) == (2, [1, 1], "")
     top.receive_from(region)
     begin(top, top.name)
-    assert claims_due(top.state, top.name) == []
+    assert pending_completions(top.state, top.name) == []
 
 
 def test_a_transfer_in_the_parents_own_hands_is_complete_at_once() -> None:
@@ -94,7 +94,7 @@ def test_transfers_that_make_no_sense_are_refused() -> None:
     top.declare("zone", "region-a", zone)
 
     def ask(domain: str, to: str, *, force: bool = False, reason: str = "") -> None:
-        transfer(top.state, top.name, domain, to, force=force, reason=reason)
+        plan_transfer(top.state, top.name, domain, to, force=force, reason=reason)
 
     with pytest.raises(WrongState, match="root"):
         ask("global", region.name)

@@ -20,7 +20,7 @@ from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.root_succession import sign_succession
-from federation.writes.stream_revocation import position_now, streams_below
+from federation.writes.stream_revocation import last_valid_position, streams_in_subtree
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import AUDITORS, header, signed_form
@@ -153,8 +153,8 @@ def test_what_a_controller_wrote_after_it_was_sealed_is_void_and_the_rest_stands
 ) -> None:
     state = tree.region.state
     until_now = {
-        stream: position_now(state.streams[stream])
-        for stream in streams_below(state, tree.zone.name, ZONE)
+        stream: last_valid_position(state.streams[stream])
+        for stream in streams_in_subtree(state, tree.zone.name, ZONE)
     }
     note(tree.zone, ZONE, "too late")
     tree.settle()

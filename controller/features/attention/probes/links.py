@@ -10,7 +10,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, rough_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import home_of
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from souverix.v1 import attention_pb2
 
 _PEERS = "souverixctl get peers"
@@ -49,7 +49,7 @@ class PeerSignals(NamedTuple):
 def probe_peers(context: ProbeContext) -> Iterator[Condition]:
     """Checks each controller with which a session is syncing."""
     for view in context.peers():
-        if view.phase is Phase.SYNCING:
+        if view.phase is SyncPhase.SYNCING:
             lag = (view.debt.behind_ms, view.debt.events) if view.debt is not None else (0, 0)
             lag = lag if view.next_sync_ms is None else (0, 0)  # It is held back on purpose.
             peer = PeerSignals(view.controller, *lag, view.skew_ms)

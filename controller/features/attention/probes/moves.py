@@ -9,7 +9,7 @@ from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from federation.events.identifiers import Lane
 from federation.state.moves import is_after_cutoff
-from federation.writes.moves import led_moves
+from federation.writes.moves import coordinated_moves
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import attention_pb2
 
@@ -38,7 +38,7 @@ WRITES_NOT_MOVED = AttentionKind(
 @probe()
 def probe_moves(context: ProbeContext) -> Iterator[Condition]:
     """Checks each move that is done."""
-    for move in led_moves(context.replica.state):
+    for move in coordinated_moves(context.replica.state):
         if move.HasField("end_time"):
             yield from _not_closed(context, move)
             yield from _not_moved(context, move)

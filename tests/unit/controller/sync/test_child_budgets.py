@@ -8,7 +8,7 @@ from controller.sync.child_budgets import FILE_NAME, ChildBudgets
 from controller.sync.driver import monotonic_ms
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
-from federation.sync.child_limits import Limited
+from federation.sync.child_limits import DataCategory
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.unit.controller.harness import Controller
@@ -22,7 +22,7 @@ async def limit(place: Controller, events: int) -> None:
     await place.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))
 
 
-def used(budgets: ChildBudgets, child: str) -> dict[Limited, int]:
+def used(budgets: ChildBudgets, child: str) -> dict[DataCategory, int]:
     """Returns how many events a child has used."""
     uses = budgets.of(child).uses(monotonic_ms())
     return {use.measure.data: round(use.used) for use in uses}
@@ -33,10 +33,13 @@ async def test_what_a_child_has_used_counts_after_a_restart(tree: Tree) -> None:
     top = tree["global"]
     await top.start()
     await limit(top, 1000)
-    top.links.budgets.of("zone-control").take(Limited.REPORTS, 700, 0)
+    top.links.budgets.of("zone-control").take(DataCategory.REPORTS, 700, 0)
     await top.stop()
     await top.start()
-    assert used(top.links.budgets, "zone-control") == {Limited.REPORTS: 700, Limited.RECORDS: 0}
+    assert used(top.links.budgets, "zone-control") == {
+        DataCategory.REPORTS: 700,
+        DataCategory.RECORDS: 0,
+    }
 
 
 @pytest.mark.parametrize(
@@ -48,4 +51,7 @@ async def test_a_damaged_file_counts_as_nothing_used(tree: Tree, content: str) -
     await top.start()
     await limit(top, 1000)
     (top.config.controller.data_dir / FILE_NAME).write_text(content)
-    assert used(ChildBudgets(top.replica), "c") == {Limited.REPORTS: 0, Limited.RECORDS: 0}
+    assert used(ChildBudgets(top.replica), "c") == {
+        DataCategory.REPORTS: 0,
+        DataCategory.RECORDS: 0,
+    }

@@ -22,7 +22,7 @@ from controller.sync.peer_view import PeerView
 from federation.events.aspects import ATTENTION_MARK, PEER_LINK
 from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
@@ -352,7 +352,7 @@ async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
 async def test_a_linked_controller_far_behind_is_an_item(root: Controller) -> None:
     debt = SyncDebt(60_000, 50_000, {"message": 50_000}, 0.0, None)
     view = PeerView(
-        "edge-a1-control", "edge-a1", PeerRole.CHILD, Phase.SYNCING, "", None, debt, 30_000,
+        "edge-a1-control", "edge-a1", PeerRole.CHILD, SyncPhase.SYNCING, "", None, debt, 30_000,
         "", None, None,
     )  # fmt: skip
     root.scripted.views.append(view)

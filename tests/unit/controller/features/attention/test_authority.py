@@ -17,7 +17,7 @@ from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POL
 from federation.events.identifiers import Key
 from federation.rules.authority import next_authority_record
 from federation.state.conflicts import build_conflict_record
-from federation.writes.lost_changes import show_lost_changes
+from federation.writes.lost_changes import write_deletion_conflicts
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -88,7 +88,7 @@ def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
     root.write_policy(ZONE, "v1", unconfirmed=True)
     zone.receive_from(root)
     zone.now_ms += 1
-    zone.submit(show_lost_changes)
+    zone.submit(write_deletion_conflicts)
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, key).conditions
     assert found.message.endswith(

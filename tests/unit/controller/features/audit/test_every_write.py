@@ -351,7 +351,9 @@ async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSi
 async def test_each_write_of_a_move_has_a_complete_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(moves, "owes_end", lambda *_: False)  # So the move must be closed by hand.
+    monkeypatch.setattr(
+        moves, "must_report_cutoff", lambda *_: False
+    )  # So the move must be closed by hand.
     async with tree_in(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)

@@ -13,7 +13,7 @@ from controller.features.domains import lag_recorder, point_history
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.sync.peer_view import PeerView
 from federation.sync.lag import SyncDebt
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 from federation.writes.domains import full_autonomy
 from tests.unit.controller.harness import Controller
@@ -72,7 +72,7 @@ async def test_events_that_wait_for_a_peer_are_counted(zone: Controller, lags: L
     assert lags.latest[PARENT].waiting_events is None
     debt = SyncDebt(90_000, 120, {"message": 120}, 0.0, None)
     zone.scripted.views.append(
-        PeerView(PARENT, "", PeerRole.PARENT, Phase.SYNCING, "", None, debt, 0, "", None, None)
+        PeerView(PARENT, "", PeerRole.PARENT, SyncPhase.SYNCING, "", None, debt, 0, "", None, None)
     )
     await until(lambda: lags.latest[PARENT][1:] == (90, 120))
 
@@ -83,7 +83,7 @@ async def test_a_full_disk_is_reported_and_measuring_goes_on(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(point_history, "refusal_at", lambda _: "the disk is full")
+    monkeypatch.setattr(point_history, "disk_unwritable_reason", lambda _: "the disk is full")
     await until(lambda: "failed to store the replication lag" in caplog.text)
     zone.scripted.up.add(PARENT)
     await until(lambda: PARENT in lags.latest)

@@ -37,7 +37,7 @@ OWN, DESIRED = Key("zone", "policies/own", POLICY), Key("zone", "nodes/n1", DESI
 @pytest.fixture
 async def unconfirmed(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> Tree:
     """The zone has moved. Region a does not confirm that."""
-    monkeypatch.setattr(moves, "owes_end", lambda *_: False)
+    monkeypatch.setattr(moves, "must_report_cutoff", lambda *_: False)
     await moved(tree)
     return tree
 

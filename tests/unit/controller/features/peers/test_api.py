@@ -13,7 +13,7 @@ from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt
-from federation.sync.phases import Phase
+from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2, domain_pb2, stream_pb2
@@ -38,7 +38,7 @@ def view(**fields: Any) -> PeerView:
         "controller": "global-control",
         "domain": "global",
         "role": PeerRole.PARENT,
-        "phase": Phase.SYNCING,
+        "phase": SyncPhase.SYNCING,
         "address": "127.0.0.1:7400",
         "last_seen_ms": 5_000,
         "debt": SyncDebt(0, 0, {}, 0.0, None),
@@ -109,11 +109,11 @@ async def test_peers_are_shown_with_state_debt_and_skew(top: Controller) -> None
     top.scripted.views = [
         view(),
         view(role=PeerRole.CHILD, controller="region-a-control", debt=behind),
-        view(role=PeerRole.CHILD, controller="b", phase=Phase.COMPARING),
+        view(role=PeerRole.CHILD, controller="b", phase=SyncPhase.COMPARING),
         view(
             role=PeerRole.CHILD,
             controller="c",
-            phase=Phase.CLOSED,
+            phase=SyncPhase.CLOSED,
             debt=None,
             skew_ms=None,
             last_seen_ms=None,
@@ -144,7 +144,7 @@ async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
     BundleLedger(zone.directory / "bundles").exported(top.name, 5_000)
-    zone.scripted.views = [view(phase=Phase.CLOSED, debt=None)]
+    zone.scripted.views = [view(phase=SyncPhase.CLOSED, debt=None)]
     reply = await zone.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
     [parent] = reply.peers
     assert parent.export_time.ToMilliseconds() == 5_000
@@ -183,7 +183,7 @@ async def test_sync_now_tells_each_step_and_ends_level(
     federation: Federation, top: Controller
 ) -> None:
     child = await federation.start_below(top, "region-a-control", "region-a")
-    child.scripted.views = [view(phase=Phase.HANDSHAKE, debt=None), view()]
+    child.scripted.views = [view(phase=SyncPhase.HANDSHAKE, debt=None), view()]
     steps = [
         step async for step in child.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())
     ]
@@ -204,6 +204,6 @@ async def test_sync_now_is_refused_at_the_root_and_for_a_time_that_is_none(
 
 async def test_no_end_of_a_replay_is_promised_over_a_link_that_is_down(top: Controller) -> None:
     behind = SyncDebt(9_000, 12, {"message": 12}, 4.0, 3_000)
-    top.scripted.views = [view(phase=Phase.CLOSED, debt=behind)]
+    top.scripted.views = [view(phase=SyncPhase.CLOSED, debt=behind)]
     (cut,) = (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
     assert (cut.lag.backlog.messages, cut.lag.HasField("replay_eta")) == (12, False)

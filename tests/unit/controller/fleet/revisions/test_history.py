@@ -14,7 +14,7 @@ from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.rollouts.controls import control
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import APPROVAL_REQUIREMENT, DOMAIN_SPEC
-from federation.writes.lost_changes import show_lost_changes
+from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
 from tests.components import app, app_of
@@ -223,7 +223,7 @@ def test_an_edit_that_wins_against_a_deletion_is_the_latest_revision(
     owner.sync(root)
     assert owner.order == [deletion, edit, base]
     owner.controller.now_ms += 2000
-    owner.controller.submit(show_lost_changes)
+    owner.controller.submit(write_deletion_conflicts)
     assert owner.order == [edit, deletion, base]
 
 

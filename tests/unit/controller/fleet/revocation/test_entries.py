@@ -17,9 +17,9 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import KEY_GRANT, REVOCATION
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.state.timestamp_caps import build_cap, cap_key
-from federation.writes.due_records import timestamp_caps_due
+from federation.writes.due_records import pending_timestamp_caps
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import new_key
+from federation.writes.stream_revocation import build_key_grant
 from souverix.v1 import revocation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
@@ -121,7 +121,7 @@ def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(d
     root.receive_from(zone)
     now_s = root.now_ms // 1000
     state_revocation(root, domain, now_s)
-    grant = new_key(zone.state, root.name, "site", site.signer.public_key, 0)
+    grant = build_key_grant(zone.state, root.name, "site", site.signer.public_key, 0)
     cap = build_cap(StreamId(domain, root.identity.origin, Lane.CONTROL), (1, 10**9), b"", 1)
 
     zone.submit(
@@ -194,7 +194,7 @@ def test_what_was_revoked_by_a_clock_that_ran_ahead_takes_nothing_from_what_is_i
     assert index.find((), ROOT, "node:n1", in_an_hour_s) is not None
 
     def admit(proposal: Proposal) -> None:
-        for key, record in timestamp_caps_due(root.state, ROOT, true_ms):
+        for key, record in pending_timestamp_caps(root.state, ROOT, true_ms):
             proposal.write(*key, record, principal="controller:test")
 
     root.submit(admit)

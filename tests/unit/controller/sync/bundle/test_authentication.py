@@ -13,7 +13,7 @@ from federation.events.aspects import KEY_GRANT
 from federation.rules import key_proofs
 from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.state import FederationState
-from federation.writes.stream_revocation import new_key
+from federation.writes.stream_revocation import build_key_grant
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import header, signed_form
 from souverix.internal.v1 import bundle_pb2
@@ -145,7 +145,7 @@ def test_a_proof_is_built_from_a_checkpoint_without_the_log(
     root: MemoryController, zone: MemoryController
 ) -> None:
     zone.signer = Ed25519Signer.generate()
-    grant = new_key(root.state, CONTROLLER, DOMAIN, zone.signer.public_key)
+    grant = build_key_grant(root.state, CONTROLLER, DOMAIN, zone.signer.public_key)
     grant.endorsement.CopyFrom(endorse(root, zone.signer))
     root.submit(
         lambda p: p.write(
