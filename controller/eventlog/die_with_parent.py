@@ -26,7 +26,7 @@ def run(parent_pid: int, command: list[str]) -> None:
             raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
     if os.getppid() != parent_pid:
         sys.exit("the parent process has already exited")
-    os.execv(command[0], command)  # noqa: S606 - becoming the program is the purpose
+    os.execv(command[0], command)  # noqa: S606 - this script exists to exec the command
 
 
 if __name__ == "__main__":

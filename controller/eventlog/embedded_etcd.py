@@ -269,7 +269,7 @@ class EmbeddedEtcd:
                 lines = deque(output, maxlen=OUTPUT_TAIL_LINES)
         except OSError as error:
             return f"unavailable ({error})"
-        return " | ".join(line.strip() for line in lines) or "nothing"
+        return " | ".join(line.strip() for line in lines) or "none"
 
 
 def _member_environment(executable: str) -> dict[str, str]:

@@ -48,7 +48,7 @@ from controller.eventlog.etcd.errors import (
     EtcdRequestRejected,
     SpaceExceeded,
 )
-from controller.eventlog.etcd.errors import OutcomeUnknown as AnswerLost
+from controller.eventlog.etcd.errors import OutcomeUnknown as EtcdOutcomeUnknown
 from controller.eventlog.etcd_import import EtcdImporter
 from controller.eventlog.etcd_layout import KeyLayout, as_log_errors
 from controller.eventlog.etcd_leadership import campaign
@@ -209,7 +209,7 @@ class EtcdLog:
         while True:
             try:
                 return await self._etcd.txn(compare, success, failure)
-            except AnswerLost as error:
+            except EtcdOutcomeUnknown as error:
                 last_error = error
             except SpaceExceeded as error:
                 if (

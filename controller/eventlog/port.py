@@ -114,7 +114,7 @@ class Log(Protocol):
         """Connect, check the store's version, and return the head.
 
         `fresh_nonce` (16 random bytes) is used only if the log does not exist yet and is created
-        here. Raises LogUnavailable, LogRefused, LogCorrupt.
+        here. Raises LogUnavailable, LogRequestRejected, LogCorrupt.
         """
 
     async def head(self) -> Head:
@@ -208,7 +208,7 @@ class StoredLog(Log, Protocol):
         """
 
     async def note_archived(self, replica: str, offset: int) -> None:
-        """Publish that this replica has archived the log up to `offset`. Raises LogUnavailable, LogRefused."""
+        """Publish how far `replica` has archived the log. Raises LogUnavailable, LogRequestRejected."""
 
     async def records(self) -> dict[str, bytes]:
         """Return all metadata records, by name. Raises LogUnavailable."""

@@ -212,7 +212,7 @@ class Journal:
                     await self._commit_next()
         except RebuildRequired as error:
             self.give_up(error)
-        except Exception as error:  # noqa: BLE001 the replica must learn of any error
+        except Exception as error:  # noqa: BLE001 every error must be reported to the replica
             _log.exception("journal failed")
             if not self.failed.done():
                 self.failed.set_exception(error)
@@ -311,7 +311,7 @@ class Journal:
             is_first = proposal.empty
             try:
                 value = request.decide(proposal)
-            except Exception as error:  # noqa: BLE001 whatever a request raises belongs to its caller
+            except Exception as error:  # noqa: BLE001 re-raised in the request's caller
                 proposal.revert(mark)
                 if is_first:
                     _reject_request(request, error)

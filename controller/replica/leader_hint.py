@@ -24,9 +24,9 @@ def candidate_name(config: ControllerConfig) -> str:
 class LeaderHint:
     """A cached lookup of the current leader. `own_candidate` is this replica's `candidate_name`."""
 
-    def __init__(self, log: Log, own: str) -> None:
+    def __init__(self, log: Log, own_candidate: str) -> None:
         self._log = log
-        self._own = own
+        self._own = own_candidate
         self._leader = ""
         self._asked_s = -math.inf
 

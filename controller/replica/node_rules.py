@@ -144,7 +144,8 @@ def check_autonomy(
 ) -> None:
     """Checks that a disconnected controller's autonomy includes `permissions`. `domain` defaults to its own.
 
-    Raises `AuthorityError` for a write on behalf of an unreachable master-of-record, and `AutonomyLacking` otherwise.
+    Raises `AuthorityError` for a write on behalf of an unreachable master-of-record, and `InsufficientAutonomy`
+    otherwise.
     """
     if not (context.unconfirmed or context.is_bound):
         return

@@ -122,7 +122,7 @@ class Reconciler(ABC, Generic[K]):
         try:
             while next_write is not None:
                 next_write = await commit(journal, next_write)
-        except Exception as error:  # noqa: BLE001 the other drafts are written all the same
+        except Exception as error:  # noqa: BLE001 one failed key must not affect the others
             self.queue.failed(key, error)
         else:
             # There may be more to write, even if no commit touches the key.

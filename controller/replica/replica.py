@@ -192,6 +192,10 @@ class Replica:
             )
         return self._journal
 
+    def require_leader(self) -> None:
+        """Raises `JournalClosed` unless this replica is the leader."""
+        self.journal()
+
     @property
     def is_leader(self) -> bool:
         """Whether this replica believes that it is the leader and is ready to write."""

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from controller.config.history import DomainHistorySection, HistoryRetention, HistorySection
 from controller.config.sections import ConfigError
 from controller.eventlog.archive.archived_log import ArchivedLog
-from controller.eventlog.archive.progress import PruningProgress
+from controller.eventlog.archive.directory import PruningProgress
 from controller.eventlog.archive.segment import Segment
 from controller.eventlog.child_process import run_module
 from controller.eventlog.errors import LogError
@@ -99,7 +99,7 @@ class ArchivePruner:
             _log.log(
                 logging.ERROR if section.hold else logging.WARNING,
                 "unknown domain in history.domains; if it has a hold, pruning is suspended for all domains",
-                extra={"named": section.domain, "hold": section.hold},
+                extra={"configured_domain": section.domain, "hold": section.hold},
             )
         await self._log.delete_temporary_files()
         if not self._log.segments:

@@ -263,7 +263,7 @@ class Writer:
             raise
 
     def _check_forwarder(self, call: WriteCall) -> None:
-        """Raises `OutOfReach` if a controller forwarded a write for a domain outside its own subtree.
+        """Raises `DomainOutOfScope` if a controller forwarded a write for a domain outside its own subtree.
 
         A controller is trusted to act on behalf of its users only within that subtree.
         """

@@ -43,7 +43,7 @@ async def audit_or_log(replica: Replica, caller: Caller, request: Message, **fie
     Use this for RPCs that must keep working while the event log is not writable, for example on a full disk. Raises
     `JournalClosed` on a standby.
     """
-    replica.journal()
+    replica.require_leader()
     try:
         await audit_call(replica, caller, request, **fields)
     except (JournalError, LogError) as error:

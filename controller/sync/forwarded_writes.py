@@ -198,7 +198,7 @@ class WriteForwarder:
                 reply.response = response
             else:
                 reply.response = await self._forward_further(forward, caller, reply)
-        except Exception as error:  # noqa: BLE001 every failure must reach the first controller as a status
+        except Exception as error:  # noqa: BLE001 every failure must reach the originating controller as a status
             status = error_to_status(error)
             reply.status_code = status.code
             reply.status_message = status.message
@@ -277,7 +277,7 @@ class WriteForwarder:
         if driver.is_child and (
             is_unauthenticated or (issuer and not table.is_within(issuer, first_hop))
         ):
-            issuer_name = f"domain {issuer[:MAX_ID_LENGTH]}" if issuer else "nobody"
+            issuer_name = f"domain {issuer[:MAX_ID_LENGTH]}" if issuer else "no domain"
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "FORWARD_UNAUTHORIZED",

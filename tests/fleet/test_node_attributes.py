@@ -154,7 +154,7 @@ def test_a_disconnected_zone_without_autonomy_postpones_new_nodes(
     fleet.advance(seconds=JOIN_TIME_S)
     fleet.partition(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert "has no autonomy" in zone.ctl("create token --tag kiosk", code=None).err
+    assert "does not have the autonomy" in zone.ctl("create token --tag kiosk", code=None).err
     token = zone.create_token()
     assert "has no autonomy" in enroll(fleet, zone, "till", token, code=1).err
 

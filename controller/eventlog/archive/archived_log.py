@@ -332,7 +332,7 @@ class ArchivedLog:
         self._start = start
 
     async def note_archived(self, replica: str) -> None:
-        """Publish the offset up to which this replica has archived. Raises LogUnavailable, LogRefused."""
+        """Publish this replica's archived offset. Raises LogUnavailable, LogRequestRejected."""
         await self.store.note_archived(replica, self.archived_to)
 
     async def drop_replaced(self, only: Container[Segment] | None = None) -> int:

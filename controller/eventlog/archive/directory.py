@@ -10,9 +10,11 @@ files or share a directory. There is no separate index that could become inconsi
 from __future__ import annotations
 
 import fcntl
+import json
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
@@ -153,3 +155,29 @@ class ArchiveDirectory:
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         for path in missing:
             sync_directory(path.parent)
+
+
+@dataclass(frozen=True, slots=True)
+class PruningProgress:
+    """A log's pruning progress, stored in the archive directory. Losing it only causes work to be repeated."""
+
+    #: Segments before this offset were pruned after all their events had expired.
+    finished_to: int = 0
+    #: Domains whose expired events were left in pruned segments because of a retention hold.
+    held: list[str] = field(default_factory=list)
+
+    @classmethod
+    def read(cls, directory: Path, nonce: bytes) -> PruningProgress:
+        """Read the progress of the log identified by `nonce`, defaulting to no progress. Raises OSError."""
+        try:
+            return cls(**json.loads(_progress_path(directory, nonce).read_bytes()))
+        except (FileNotFoundError, ValueError, TypeError):
+            return cls()
+
+    def write(self, directory: Path, nonce: bytes) -> None:
+        """Durably store the progress of the log identified by `nonce`. Raises OSError."""
+        write_durably(_progress_path(directory, nonce), json.dumps(asdict(self)).encode())
+
+
+def _progress_path(directory: Path, nonce: bytes) -> Path:
+    return directory / f"{nonce.hex()}.progress"

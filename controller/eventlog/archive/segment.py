@@ -5,8 +5,9 @@ It is followed by one zstd frame with the commit sizes and then the commits. Int
 reader recomputes them from the initial hash and must arrive at the final hash, so every read verifies that the commits
 belong to the log.
 
-A *pruned* segment has had its expired events removed (`federation/storage/retention.py`). It keeps its position in the
-chain, but its intermediate hashes can no longer be computed, so its header also contains the SHA-256 of its content.
+A *pruned* segment has had its expired events removed by stream compaction (`federation/storage/retention.py`). It keeps
+its position in the chain, but its intermediate hashes can no longer be computed, so its header also contains the
+SHA-256 of its content.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ class Etcd(EtcdConnection):
         return await self.call(lambda member: member.kv.Range, request, write=False)
 
     async def put(self, key: bytes, value: bytes) -> pb.PutResponse:
-        """Write one key. Raises OutcomeUnknown, EtcdUnavailable, EtcdRefused."""
+        """Write one key. Raises OutcomeUnknown, EtcdUnavailable, EtcdRequestRejected."""
         request = pb.PutRequest(key=key, value=value)
         return await self.call(lambda member: member.kv.Put, request, write=True)
 
@@ -98,7 +98,7 @@ class Etcd(EtcdConnection):
         """
         request = pb.CompactionRequest(revision=revision, physical=True)
         await self.call(
-            lambda member: member.kv.Compact, request, write=True, try_timeout_s=timeout_s
+            lambda member: member.kv.Compact, request, write=True, attempt_timeout_s=timeout_s
         )
 
     async def defragment(self, timeout_s: float) -> None:
@@ -110,7 +110,7 @@ class Etcd(EtcdConnection):
             lambda member: member.maintenance.Defragment,
             pb.DefragmentRequest(),
             write=True,
-            try_timeout_s=timeout_s,
+            attempt_timeout_s=timeout_s,
         )
 
     async def status(self) -> pb.StatusResponse:

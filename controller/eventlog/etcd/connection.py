@@ -72,7 +72,7 @@ _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
 
 Metadata = tuple[tuple[str, str], ...]
 T = TypeVar("T")
-MethodSelector = Callable[["Member"], Callable[..., Awaitable[T]]]
+MethodSelector = Callable[["MemberChannel"], Callable[..., Awaitable[T]]]
 """A function that selects an RPC method from a member's stubs."""
 
 
@@ -171,9 +171,9 @@ class EtcdConnection:
         request: Any,
         *,
         write: bool,
-        try_timeout_s: float = ATTEMPT_TIMEOUT_S,
+        attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> T:
-        """Send a unary request, with a timeout of `try_timeout_s` per attempt.
+        """Send a unary request, with a timeout of `attempt_timeout_s` per attempt.
 
         Reads, and writes that were definitely not proposed, are retried for up to CALL_TIMEOUT_S, on another member if
         necessary. `write` marks a request that is not safe to retry otherwise.
@@ -183,12 +183,12 @@ class EtcdConnection:
             EtcdUnavailable: If the request could not be sent, or a read got no response.
             EtcdError: For other failures; see `translate_error`.
         """
-        deadline_s = time.monotonic() + max(CALL_TIMEOUT_S, try_timeout_s)
+        deadline_s = time.monotonic() + max(CALL_TIMEOUT_S, attempt_timeout_s)
         backoff = RetryBackoff()
         while True:
             member = await self.member(deadline_s)
             metadata, token = self.metadata, self._token
-            timeout_s = max(0.0, min(try_timeout_s, deadline_s - time.monotonic()))
+            timeout_s = max(0.0, min(attempt_timeout_s, deadline_s - time.monotonic()))
             try:
                 return await method(member)(request, timeout=timeout_s, metadata=metadata)
             except AioRpcError as error:
@@ -240,7 +240,7 @@ class EtcdConnection:
     async def probe_endpoints(self, key: bytes) -> dict[str, EndpointHealth]:
         """Return the health of every endpoint, by address. This only requires permission to read `key`.
 
-        Raises EtcdRefused if the TLS files cannot be read.
+        Raises EtcdRequestRejected if the TLS files cannot be read.
         """
         results = await asyncio.gather(*(self._probe(address, key) for address in self._addresses))
         return dict(zip(self._addresses, results, strict=True))

@@ -24,8 +24,8 @@ _DEFAULT_ADVICE = (
 def find_etcd(binary: str = "etcd", advice: str = _DEFAULT_ADVICE) -> str:
     """Returns the absolute path of a supported etcd. Blocks while it runs `etcd --version`.
 
-    `binary` is a path, or a name on PATH. Raises `LogRequestRejected`, with the cause followed by `advice`, if the executable
-    is missing, does not run, or has an unsupported version.
+    `binary` is a path, or a name on PATH. Raises `LogRequestRejected`, with the cause followed by `advice`, if the
+    executable is missing, does not run, or has an unsupported version.
     """
     executable = shutil.which(binary)
     if executable is None:

@@ -44,7 +44,7 @@ class BackupMethods(ServicePart):
         Raises `InvalidField` if the recipient's key is invalid, and `ServiceError` if another backup is being sent or a
         file cannot be read.
         """
-        self._replica.journal()
+        self._replica.require_leader()
         check_reader(self._replica, caller, BLOBS)  # Who keeps observations keeps their blobs.
         if not request.without_payloads:
             check_reader(self._replica, caller, PAYLOADS)

@@ -74,7 +74,7 @@ class CommandService(ServicePart):
         self, request: command_pb2.IssueCommandRequest, caller: Caller
     ) -> command_pb2.IssueCommandResponse:
         """Issues a command."""
-        self._replica.journal()
+        self._replica.require_leader()
         command_id = derive_command_id(
             caller.principal, request.request_id or secrets.token_hex(16)
         )

@@ -115,7 +115,7 @@ class ChildAdmission:
 
     def is_in_sync(self, token: str) -> bool:
         """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
-        self._replica.journal()  # Only the leader has sessions.
+        self._replica.require_leader()  # Only the leader has sessions.
         record = self._read_token(self._replica.state, tokens.parse_token(token))
         driver = self._links.syncing().get(controller_id_for_domain(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None

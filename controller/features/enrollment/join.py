@@ -195,7 +195,7 @@ class JoinService(ServicePart):
         self, request: join_pb2.BeginRecoveryRequest, caller: Caller
     ) -> join_pb2.BeginRecoveryResponse:
         """Returns a nonce for the recovery of a certificate."""
-        self._replica.journal()  # Only the elected leader can use the nonce.
+        self._replica.require_leader()  # Only the elected leader can use the nonce.
         random_bytes = os.urandom(RANDOM_BYTES)
         return join_pb2.BeginRecoveryResponse(
             nonce=self._nonces.issue(random_bytes, wall_clock_ms())

@@ -91,7 +91,7 @@ class TpmEnrollments(ServicePart):
 
     def begin(self, claim: bytes) -> join_pb2.BeginTpmEnrollmentResponse:
         """Returns a challenge. Raises `EnrollmentRejected`, `InvalidWrite`, and `JournalClosed` on a standby."""
-        self._replica.journal()
+        self._replica.require_leader()
         nonce = self._nonces.issue(os.urandom(RANDOM_BYTES), wall_clock_ms())
         credentials = Claim(claim).credentials(self._challenge_key, nonce)
         return join_pb2.BeginTpmEnrollmentResponse(nonce=nonce, credentials=credentials)

@@ -54,7 +54,7 @@ class Wipes(ServicePart):
         """Returns the id of the order for the node with this certificate. Raises `EnrollmentRejected`, `ClientRejected`,
         and `JournalClosed` on a replica that is not the leader.
         """
-        self._replica.journal()
+        self._replica.require_leader()
         departing = self._departing_node(self._replica.state, certificate)
         if not _is_open(self._replica.state, departing):
             raise _not_ordered(departing.principal)

@@ -119,7 +119,7 @@ class NodeBatches(ServicePart):
                 group, lambda item: item.change.request.ByteSize(), MAX_SUBMISSION_BYTES
             )
         ]
-        self._replica.journal()  # A standby rejects the whole batch.
+        self._replica.require_leader()  # A standby rejects the whole batch.
         is_atomic = len(parts) == 1 or request.validate_only
         with nullcontext() if is_atomic else partial_write("the batch"):
             await asyncio.gather(*(self._submit(request, caller, part, refusals) for part in parts))

@@ -29,7 +29,7 @@ class Reconnects(ServicePart):
         self, request: node_pb2.ListReconnectsRequest, caller: Caller
     ) -> node_pb2.ListReconnectsResponse:
         """Returns a page of reconnecting nodes."""
-        self._replica.journal()
+        self._replica.require_leader()
         check_domain_filter(request.domain)
         if request.node:
             check_id(request.node, "node")

@@ -102,7 +102,7 @@ class BundleMethods(ServicePart):
         self, request: controller_pb2.ExportBundleRequest, caller: Caller
     ) -> AsyncIterator[controller_pb2.ExportBundleResponse]:
         """Makes a bundle and sends its volumes."""
-        self._replica.journal()
+        self._replica.require_leader()
         options = await self._export_options(request)
         async with _exclusively(self._exporting, "export"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
@@ -173,7 +173,7 @@ class BundleMethods(ServicePart):
         self, request_iterator: AsyncIterator[controller_pb2.ImportBundleRequest], caller: Caller
     ) -> AsyncIterator[controller_pb2.ImportBundleResponse]:
         """Imports one volume. Raises `ServiceError` if it is too large."""
-        self._replica.journal()
+        self._replica.require_leader()
         async with _exclusively(self._importing, "import"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:

@@ -46,7 +46,7 @@ class ControllerList(ServicePart):
 
         Raises `JournalClosed` on a standby, which has no sync sessions, and `InvalidWrite` for invalid paging fields.
         """
-        self._replica.journal()
+        self._replica.require_leader()
         controllers = self._visible_controllers(caller)
         reply: controller_pb2.ListControllersResponse = paginate(
             request, sorted(controllers), controllers.get

@@ -184,7 +184,7 @@ class RotationService(ServicePart):
         self, request: rotation_pb2.GetTrustBundleRequest, caller: Caller
     ) -> rotation_pb2.GetTrustBundleResponse:
         """Returns the bundle, and notes what the caller has. Raises `JournalClosed` on a standby."""
-        self._replica.journal()
+        self._replica.require_leader()
         if isinstance(client := current_identity(), ClientIdentity) and request.HasField("held"):
             self._people.note(client, request.held)
         bundle = self._authenticator.trust_bundle() if self._authenticator else None
@@ -200,7 +200,7 @@ class RotationService(ServicePart):
             )
         writer = delivering_controller(table, parent or domain)
         if writer and writer != self._state.controller:
-            self._replica.journal()
+            self._replica.require_leader()
             sent = request.SerializeToString()
             reply = create_response(request)
             reply.ParseFromString(

@@ -54,7 +54,7 @@ class SecretService(ServicePart):
             raise recovery.recovery_mode_error(controller, "accept new domain secrets")
         key = current_secret_key(state, domain)
         if key is None:
-            self._replica.journal()  # A standby refuses.
+            self._replica.require_leader()
             self._reconciler.request()
         return secret_pb2.RequestSecretKeyResponse(key=key, controller=controller)
 

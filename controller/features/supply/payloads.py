@@ -78,7 +78,7 @@ class PayloadMethods(ServicePart):
         if first is None:
             raise InvalidField("digest", "is missing: the stream is empty")
         check_digest(first.digest, "digest")
-        self._replica.journal()  # A standby could not audit it.
+        self._replica.require_leader()  # A standby could not audit it.
         owner = owner_of_upload(self._replica, first.domain)
 
         async def pieces(digest: str, stored_bytes: int) -> Pieces:
@@ -252,7 +252,7 @@ class PayloadMethods(ServicePart):
                 f"payload {request.digest} is in use: {use}; delete it with force if you mean it",
                 digest=request.digest,
             )
-        self._replica.journal()  # A standby could not audit it.
+        self._replica.require_leader()  # A standby could not audit it.
         await self._payloads.delete(request.digest)
         self._on_change(request.digest)
         await audit_or_log(

@@ -143,7 +143,7 @@ class Tunnels(ServicePart):
             first = await first_of(requests)
             reject_unknown_fields(first)
             check_times(first)
-            self._replica.journal()
+            self._replica.require_leader()
             node = first.node.removeprefix("nodes/")
             request = TunnelRequest(
                 node=node,

@@ -182,7 +182,7 @@ def test_controller_without_a_log_says_that_the_disk_is_full(
     assert controller.process.wait(DEADLINE_S) == 75
     (line,) = controller.log_path.read_text().splitlines()
     assert str(federation.data_dir(DOMAIN)) in line
-    assert line.endswith("make room on it")
+    assert line.endswith("free up disk space")
 
 
 # Agents and relays.

@@ -52,7 +52,7 @@ class FeedMethods(ServicePart):
         self, requests: AsyncIterator[ImportAdvisoriesRequest], caller: Caller
     ) -> ImportAdvisoriesResponse:
         """Imports a file, and audits that. Raises `ServiceError`."""
-        self._replica.journal()  # A standby could not audit it.
+        self._replica.require_leader()  # A standby could not audit it.
         if self._uploading.locked():
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,

@@ -386,7 +386,7 @@ async def test_a_controller_that_may_not_create_nodes_alone_still_repairs_them(
 ) -> None:
     node, new = await site.bound(), await site.machine()
     await site.list(new, "n2")
-    monkeypatch.setattr(postponing, "is_bound", lambda *_: True)
+    monkeypatch.setattr(postponing, "is_autonomy_restricted", lambda *_: True)
     assert await refused(new.enroll(), "no autonomy") == grpc.StatusCode.UNAVAILABLE
     await node.clear()
     assert not await node.enroll()

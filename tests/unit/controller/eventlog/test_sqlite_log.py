@@ -46,7 +46,7 @@ async def pragma(log: SqliteLog, text: str) -> Any:
     def execute(connection: sqlite3.Connection) -> Any:
         return connection.execute(f"PRAGMA {text}").fetchone()
 
-    with patch.object(sqlite_file, "space", execute):
+    with patch.object(sqlite_file, "measure_usage", execute):
         found: Any = await log.space()
     return found and found[0]
 

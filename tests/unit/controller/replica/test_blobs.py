@@ -51,7 +51,7 @@ async def test_a_damaged_chunk_is_not_passed_on_and_can_be_put_anew(tmp_path: Pa
     await store.put(sha256_digest(CHUNK), CHUNK)
     (file,) = files_in(tmp_path)
     file.write_bytes(CHUNK[:-1] + b"?")
-    with pytest.raises(ChunkMissing, match="damaged"):
+    with pytest.raises(ChunkMissing, match="corrupt"):
         await store.get(sha256_digest(CHUNK))
     assert await store.missing([sha256_digest(CHUNK)]) == [sha256_digest(CHUNK)]
     await store.put(sha256_digest(CHUNK), CHUNK)

@@ -235,7 +235,7 @@ async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: 
     await create_domain(root, "zone", "global")
     await call(root, "DeleteDomain", name="domains/zone")
     zone = siblings.add("zone", "global")
-    with pytest.raises(grpc.aio.AioRpcError, match="ids are never used again"):
+    with pytest.raises(grpc.aio.AioRpcError, match="IDs cannot be reused"):
         await root.stub.RegisterChild(root.unregistered.pop(), metadata=PRINCIPAL)
     await zone.start()
     said = "is not a known peer of global-control"

@@ -161,9 +161,9 @@ async def test_a_registered_child_cannot_be_taken_over(
         ({"public_key": OTHER_KEY.public_key}, "different public key"),
         ({"ca": authority_below(pki.authorities["global"], "zone", pki.made_at)}, "different CA"),
         ({"level": "AUTHORITY_LEVEL_REGIONAL"}, "with level local"),
-        ({"controller": "intruder"}, "zone is taken"),
-        ({"spec": {"parent": "other"}}, "zone is taken"),
-        ({"domain": "rack"}, "rack is taken"),
+        ({"controller": "intruder"}, "zone has already been used"),
+        ({"spec": {"parent": "other"}}, "zone has already been used"),
+        ({"domain": "rack"}, "rack has already been used"),
         ({"domain": "new", "controller": "zone-control"}, "already used by another domain"),
     ]
     for fields, message in attempts:
@@ -263,7 +263,7 @@ async def test_the_root_forwards_to_the_parent_unless_the_id_is_taken_elsewhere(
     assert (await register(root, spec={"parent": "a"})).receipt.controller == "a-control"
     assert not (await register(root, spec={"parent": "a"})).receipt.positions
     for parent in ("b", "global"):
-        with pytest.raises(AlreadyExists, match="zone is taken"):
+        with pytest.raises(AlreadyExists, match="zone has already been used"):
             await register(root, spec={"parent": parent})
 
 

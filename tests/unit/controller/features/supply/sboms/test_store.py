@@ -129,7 +129,7 @@ def test_full_index_takes_in_nothing_more(tmp_path: Path) -> None:
 def test_on_a_disk_that_takes_no_writes_the_index_is_in_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tables, "refusal_at", lambda directory: "the disk is full")
+    monkeypatch.setattr(tables, "disk_unwritable_reason", lambda directory: "the disk is full")
     store = SbomStore(tmp_path / "sboms.sqlite")
     store.add([("a", sbom((OPENSSL, "3.0.9")))])
     assert affected(store, "*") == [0]
