@@ -51,8 +51,8 @@ def test_init_overwrites_nothing(fleet: Fleet, tmp_path: Path) -> None:
     same_host = init(fleet.root, tmp_path / "offline-2", code=1)
     same_offline_dir = init(other, fleet.offline_dir, code=1)
 
-    assert "global.toml exists already" in same_host.err
-    assert "offline exists already" in same_offline_dir.err
+    assert "global.toml already exists" in same_host.err
+    assert "offline already exists" in same_offline_dir.err
     assert same_host.out == same_offline_dir.out == ""
     assert not other.directory.exists()
 
@@ -115,9 +115,7 @@ def test_only_the_same_host_can_repeat_an_interrupted_join(fleet: Fleet, tmp_pat
     # Purging the package deletes the data, but leaves the settings.
     zone.stop()
     shutil.rmtree(zone.data_dir)
-    assert (
-        "zone.toml is left from a controller whose data is gone" in zone.install(*join, code=1).err
-    )
+    assert "zone.toml is left over from a previous installation" in zone.install(*join, code=1).err
 
 
 def test_a_repeated_node_join_keeps_existing_settings_and_installs_pins(
@@ -169,8 +167,8 @@ def test_an_answer_file_works_only_on_the_host_that_made_the_request(
     fleet.root.ctl("pki admit", tmp_path / "request", "--out", tmp_path / "answer")
 
     join = ("join", token, "--answer", tmp_path / "answer")
-    assert "does not fit the request of this host" in stranger.install(*join, code=1).err
+    assert "does not match this host's join request" in stranger.install(*join, code=1).err
     island.install(*join)
     fleet.partition(island)
     fleet.launch(island)
-    assert "it serves" in island.run("health", "--config", island.settings_file).out
+    assert "replica is ready" in island.run("health", "--config", island.settings_file).out

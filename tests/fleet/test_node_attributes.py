@@ -99,7 +99,7 @@ def test_tokens_and_lists_are_authorized_like_creating_the_node(
 
     assert create(zone, "kiosk").code == 0
     for at in (zone, fleet.root):
-        assert "bringing a node under a policy of global" in create(at, "payments").err
+        assert "applying a policy from global" in create(at, "payments").err
 
     fleet.root.ctl("create role-binding global --role viewer --member user:bob")
     fleet.advance(seconds=JOIN_TIME_S)

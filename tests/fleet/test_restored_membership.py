@@ -199,7 +199,7 @@ def test_a_stolen_ca_stays_withdrawn(fleet: Fleet) -> None:
     root.restore(backup)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert "was stolen" in root.ctl("auth whoami", user="thief", code=5).err
+    assert "issued by a compromised CA" in root.ctl("auth whoami", user="thief", code=5).err
 
 
 def test_decisions_about_a_zone_reveal_nothing_to_its_sibling(fleet: Fleet) -> None:

@@ -150,7 +150,7 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
     ]
     island.ctl("create policy island/copy --config", f"app:password={stolen['password']}")
     fleet.advance(seconds=5)
-    assert "is for the nodes of domain zone" in island.ctl(events).out
+    assert "is encrypted for domain zone" in island.ctl(events).out
     assert config_of(node) == {"token": TOKEN}
     assert_only_on(fleet, TOKEN, node)
     assert_only_on(fleet, PASSWORD)

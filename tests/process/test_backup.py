@@ -105,7 +105,10 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
         ctl("get", "policy", "global/before")
         ctl("create", "policy", "global/after", "--config", "app:b=1")
         federation.stop()
-        assert "later commits: it is not changed" in run_controller(*command).out
+        assert (
+            "commits newer than the backup, so only missing files were restored"
+            in run_controller(*command).out
+        )
 
         shutil.rmtree(federation.data_dir("global"))
         federation.start_all()

@@ -104,7 +104,7 @@ def test_a_controller_whose_etcd_is_away_is_started_again(federation: LocalFeder
     away = f'kind = "etcd"\nendpoints = ["127.0.0.1:{free_port()}"]'
     code, said = controller_ended(federation, 'kind = "sqlite"', away)
     assert code == EXIT_TEMPFAIL
-    assert "the event log" in said
+    assert "event log error" in said
 
 
 def test_programs_whose_files_are_not_mounted_are_started_again(tmp_path: Path) -> None:

@@ -75,7 +75,7 @@ def test_the_controllers_check_refuses_what_its_start_refuses(federation: LocalF
         (federation.directory / "genesis.bin", missing, "trust.genesis"),
         (certificates.authority_file(ROOT), missing, "certificate_authority"),
         (federation.enrollment_address(ROOT), federation.address(ROOT), "has the same port"),
-        (federation.address(ROOT), "203.0.113.7:7443", "cannot be bound"),
+        (federation.address(ROOT), "203.0.113.7:7443", "cannot bind"),
         ('kind = "sqlite"', 'etcd_binary = "no-etcd"', "etcd not found"),
         (federation.data_dir(ROOT), "/dev/null/data", "controller.data_dir"),
         ("[log]", hook, "webhook/a"),
@@ -130,7 +130,7 @@ def test_the_nodes_check_refuses_what_its_start_refuses(federation: LocalFederat
     twice = 'listen = "0.0.0.0:7443"\nenrollment_listen = "127.0.0.1:7443"\nenrollment = ["a:2"]'
     for tls, more, cause in (
         (federation.directory / "missing", "", "identity.pem cannot be read"),
-        (leaf(ZONE, Kind.NODE, "edge-2"), "", "node/edge-2, and this is"),
+        (leaf(ZONE, Kind.NODE, "edge-2"), "", "node/edge-2, but this is"),
         (node, 'listen = "127.0.0.1:7443"', "and this is relay edge-1"),
         (relay, twice, "has the same port"),
         (relay, 'listen = "203.0.113.7:7443"', "does not have the address"),

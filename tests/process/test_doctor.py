@@ -173,7 +173,9 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
     # A controller.
     own, other = (certificates.leaf(d, Kind.CONTROLLER, f"{d}-control") for d in (ZONE, ROOT))
     named(site.controller((own, other)), "settings", "controller/global-control", "")
-    named(site.controller((site.address, closed)), "service", "it does not run", "start it")
+    named(
+        site.controller((site.address, closed)), "service", "the replica is not running", "start it"
+    )
     unknown = certificates.leaf(ZONE, Kind.CONTROLLER, "unknown")
     renamed = site.controller((own, unknown), (f'id = "{ZONE}-control"', 'id = "unknown"'))
     named(renamed, "role", "is not a child of global-control", "join")

@@ -65,7 +65,7 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
             foreign,
             f"--platform={os.uname().machine}={packed('tested')}",
         )
-        assert "one release for ever" in create(
+        assert "releases are immutable" in create(
             "app-2", "files", "2.0", "--payload", packed("untested")
         )
         create("app-3", "files", "3.0", foreign)

@@ -390,7 +390,7 @@ def test_later_nodes_get_only_the_content_that_the_canary_tested(site: Site) -> 
     rollout.reaches("TAIL", succeeded=1, deferred=1)
 
     site.ctl("delete", "artifact", f"{site.domain}/app-2-0", "--force")
-    with pytest.raises(AssertionError, match="one release for ever"):
+    with pytest.raises(AssertionError, match="releases are immutable"):
         site.offer("2.0", what="untested")
     site.offer("2.0")
     set_door(site, other, "open")

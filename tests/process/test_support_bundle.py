@@ -129,7 +129,7 @@ def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path)
         assert settings["trust"]["signing_key"] == str(federation.signing_key(ROOT))
     assert settings["webhooks"][0]["url"] == "https://hooks.example/(withheld)"
     assert json.loads(files["status.json"])["replica"]["leader"] is True
-    assert "it is the leader" in files["doctor.txt"]
+    assert "the replica is the leader" in files["doctor.txt"]
     assert files["logs/1-program.log"].endswith("the last line\n")
 
     # The errors about wrong settings quote them.

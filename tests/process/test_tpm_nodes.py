@@ -296,7 +296,7 @@ def test_a_node_works_while_its_move_waits_and_an_earlier_copy_is_dead_afterward
     machine.agent.kill()
 
     copy.start()
-    copy.wait_for("this certificate is for another key")
+    copy.wait_for("the certificate is for a different key")
     assert "info linked" not in copy.log()
 
     # As if the power had failed between the controller's commit and the node's.
@@ -316,7 +316,7 @@ def test_the_open_link_of_a_copy_ends_when_the_node_is_bound(
     copy.link()
     list_tpm(machine.federation, ZONE, machine.name, tpm := new_tpm())
     machine.join("--tpm-device", tpm.path)  # No agent runs, whose link would replace the copy's.
-    copy.wait_for("this certificate is for another key")
+    copy.wait_for("the certificate is for a different key")
     wait_until(lambda: not link_status(copy.disk).is_in_order, "the end of its link")
 
 

@@ -233,7 +233,7 @@ def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: Site, 
         ("port-forward n1 22", "NOT_FOUND", "it has: closed, echo, ssh"),
         ("port-forward relay-1 ssh", "NOT_FOUND", "it has: none"),
         ("port-forward n1 closed", "UNAVAILABLE", "port closed of n1: Connection refused"),
-        ("logs nobody", "DENIED", "not yours to see"),
+        ("logs nobody", "DENIED", "not allowed to view it"),
     ],
 )
 def test_a_refusal_names_its_cause(site: Site, line: str, code: str, cause: str) -> None:
@@ -257,7 +257,7 @@ def test_silent_tunnels_end_with_their_role_and_with_the_certificate(site: Site)
         wait_for_text(follower, "first")
         site.admin(f"delete role-binding {ZONE}/bob-ports")
         assert_is_reset(connection)
-        wait_for_text(forwarder, "needs the role port-forwarder")
+        wait_for_text(forwarder, "requires the port-forwarder role")
         with site.log.open("a") as log:
             log.write("second\n")
         wait_for_text(follower, "second")

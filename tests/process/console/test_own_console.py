@@ -153,7 +153,7 @@ def test_what_is_not_known_of_the_past_is_said(running: Running) -> None:
     with running.browser() as browser:
         page = browser.get(f"/domains/{TOP}/attention?at=2001-01-01T00:00")
     assert page.status_code == 404
-    assert "the log of this controller begins later" in page.text
+    assert "event log starts after the requested time" in page.text
     assert f'<a class="now" href="/domains/{TOP}/attention">Back to live view</a>' in page.text
 
 

@@ -88,7 +88,7 @@ def test_the_keys_of_a_controller_that_has_run_are_never_replaced(root: Path) ->
     (data_dir / "unfinished").mkdir()
     (data_dir / "witness.json").touch()
     (root / "etc/global.toml").unlink()
-    assert "has the data of a controller" in init(root, "offline-2").stderr
+    assert "already contains controller data" in init(root, "offline-2").stderr
     assert (data_dir / "keys/shared.json").read_bytes() == keys
 
 
@@ -103,7 +103,7 @@ def test_a_leader_has_root_write_only_beside_the_settings(root: Path) -> None:
 
     (root / "etc/link").symlink_to(root)
     for name in ("job", "cron/job", "etc/../job", "etc/link/job", "etc/proxy.env", "etc/node.toml"):
-        with pytest.raises(JoinRefused, match="copy it from another replica"):
+        with pytest.raises(JoinRefused, match="copy the file from another replica"):
             write(name)
         assert not (root / name).exists()
     for file in map(write, ("etc/keys/bundle.pem", "lib/global/bundle.pem")):

@@ -71,7 +71,7 @@ def test_a_log_that_cannot_be_read_ends_the_process_with_a_message(
     (directory / "log.sqlite").write_bytes(b"no database at all, " * 500)
     process = start(start_process, laid_out)
     assert process.wait_for_exit(within_s=DEADLINE_S) == 1
-    assert "souverix-controller: the event log: " in process.log()
+    assert "souverix-controller: event log error: " in process.log()
 
 
 def test_every_service_is_served_and_told_of_by_reflection_and_health(
@@ -112,7 +112,7 @@ def test_the_health_of_a_replica_is_an_exit_code(
     process.stop()
     silent = CliRunner().invoke(main, arguments)
     assert silent.exit_code == 1
-    assert silent.stdout.startswith(f"no answer at {laid_out.address('global')}: ")
+    assert silent.stdout.startswith(f"no response from {laid_out.address('global')}: ")
     assert silent.stdout.count("\n") == 1
 
 
@@ -128,7 +128,10 @@ def test_a_replica_without_its_log_lives_but_does_not_serve(
     lives = CliRunner().invoke(main, [*arguments, "--liveness"])
     assert (lives.exit_code, lives.stdout) == (0, "it runs\n")
     serves = CliRunner().invoke(main, arguments)
-    assert (serves.exit_code, serves.stdout) == (75, "it runs, but cannot read its log now\n")
+    assert (serves.exit_code, serves.stdout) == (
+        75,
+        "replica is running but cannot read its event log\n",
+    )
 
 
 def test_a_stop_is_clean_with_sessions_watches_and_node_links_open(

@@ -135,10 +135,10 @@ async def test_a_site_that_starts_cut_off_uses_its_copy_and_says_so(tmp_path: Pa
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"issuer": "https://another.example"}, "calls itself"),
-        ({"jwks_uri": "http://192.0.2.1/keys"}, "without TLS"),
-        ({"jwks_uri": "https://127.0.0.1:99999/keys"}, "no valid port"),
-        ({"filler": "x" * MAX_KEYS_BYTES}, "more than"),
+        ({"issuer": "https://another.example"}, "does not match access.oidc.issuer"),
+        ({"jwks_uri": "http://192.0.2.1/keys"}, "does not use TLS"),
+        ({"jwks_uri": "https://127.0.0.1:99999/keys"}, "invalid port"),
+        ({"filler": "x" * MAX_KEYS_BYTES}, "exceeds"),
     ],
 )
 async def test_an_answer_that_cannot_be_trusted_gives_no_keys(

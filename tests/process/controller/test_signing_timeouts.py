@@ -19,8 +19,8 @@ async def test_only_so_many_wait_and_only_so_long(monkeypatch: pytest.MonkeyPatc
     *late, surplus = await asyncio.gather(*calls, return_exceptions=True)
     monkeypatch.setattr(signing_queue, "MAX_WAIT_S", 60)
     back.set()
-    assert all("has not signed within" in str(each) for each in late)
-    assert "calls wait for it" in str(surplus)
+    assert all("signing timed out after" in str(each) for each in late)
+    assert "signing requests are already queued" in str(surplus)
     assert "too slow" in queue.problem
     # Nothing more is signed for those who have given up.
     assert await queue.run(len, begun) <= 1

@@ -165,7 +165,7 @@ def check_refusals(load: PolicyLoad) -> None:
         assert reason_of(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
         status = rpc_status.from_call(error)  # type: ignore[arg-type]
         assert status is not None
-        assert any(word in status.message for word in ("retry", "repeat", "ask the other")), error
+        assert any(word in status.message for word in ("retry", "repeat", "another replica")), error
         assert any(detail.Is(error_details_pb2.RetryInfo.DESCRIPTOR) for detail in status.details)
 
 

@@ -54,7 +54,7 @@ def test_a_wrong_configuration_has_an_exit_code_of_its_own(made: Path, command: 
     [
         (
             LogRequestRejected("the log is of another version"),
-            "the event log: the log is of another",
+            "event log error: the log is of another",
             1,
         ),
         (OSError(28, "No space left on device"), "No space left", EXIT_TEMPFAIL),
@@ -110,4 +110,4 @@ def test_check_finds_the_only_controller_of_a_host(
     (tmp_path / "zone-1.toml").write_text("[controller]\nbroken")
     assert "zone-1.toml" in CliRunner().invoke(check_command).output
     (tmp_path / "zone-2.toml").write_text("[controller]")
-    assert "give --config" in CliRunner().invoke(check_command).output
+    assert "--config is required" in CliRunner().invoke(check_command).output

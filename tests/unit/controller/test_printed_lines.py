@@ -143,4 +143,4 @@ async def test_a_refused_upload_names_the_role_that_it_needs(
         "create", "artifact", *artifact, "--payload", str(payload), by="user:nobody"
     )
     assert ran.exit_code == ExitCode.DENIED
-    assert "needs the role operator" in ran.err
+    assert "requires the operator role" in ran.err

@@ -45,7 +45,7 @@ from tests.unit.controller.features.enrollment.tpm_machines import Site, refused
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 
-NOT_BOUND = "this certificate is for another key"
+NOT_BOUND = "the certificate is for a different key"
 
 
 @pytest.fixture
@@ -272,7 +272,7 @@ async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: S
     await site.transit("QUARANTINE", exit_condition="new hardware")
     await site.transit("REPLACE_HARDWARE", hardware={"serial": "2"})
     for machine in (node, thief):
-        await refused(machine.recover(), "was given up")
+        await refused(machine.recover(), "was released")
     await site.list(node, "n1")
     assert "has given this TPM up" in await node.enroll()
     spare = await site.machine("n1")
@@ -377,7 +377,7 @@ async def test_only_a_token_for_the_node_releases_its_tpm(site: Site) -> None:
     assert not site.binding().endorsement_key
     assert site.zone.audited("node.tpm_released")
     await plain.recover(new_tls_key())
-    await refused(node.recover(), "was given up")
+    await refused(node.recover(), "was released")
     assert await node.enroll()
 
 

@@ -193,14 +193,14 @@ def test_a_list_of_everything_is_narrowed_to_the_callers_part(federation: Federa
 def test_who_sees_two_parts_must_name_one(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, ZONE)
     federation.bind("user:alice", Role.OPERATOR, OTHER)
-    with pytest.raises(AccessDenied, match=r"a domain of: edge-a1, region-b$"):
+    with pytest.raises(AccessDenied, match=r"one of these domains: edge-a1, region-b$"):
         federation.authorizer.admit(LIST, request_of(LIST, ""), alice())
 
 
 def test_a_list_without_subtrees_is_not_narrowed_but_refused(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.NodeService/ListReconnects"
-    with pytest.raises(AccessDenied, match="ask for a domain of: region-a"):
+    with pytest.raises(AccessDenied, match="specify one of these domains: region-a"):
         federation.authorizer.admit(method, request_of(method, ""), alice())
 
 
@@ -256,7 +256,7 @@ def test_a_write_is_held_to_the_domain_it_turned_out_to_be_of(federation: Federa
 def test_a_part_of_a_method_may_need_a_higher_role(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION)
     action = "/souverix.v1.NodeService/TransitionNode with REPLACE_HARDWARE"
-    with pytest.raises(AccessDenied, match="with REPLACE_HARDWARE needs the role domain-admin"):
+    with pytest.raises(AccessDenied, match="with REPLACE_HARDWARE requires the domain-admin role"):
         federation.authorizer.require(Role.DOMAIN_ADMIN, action, alice(), ZONE)
     federation.bind("user:alice", Role.DOMAIN_ADMIN, REGION)
     federation.authorizer.require(Role.DOMAIN_ADMIN, action, alice(), ZONE)

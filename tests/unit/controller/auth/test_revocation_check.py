@@ -217,7 +217,8 @@ def test_what_was_renewed_from_a_revoked_certificate_is_revoked_with_it(watched:
     assert watched.call(first), "it came before the one that is revoked"
     assert watched.call(other)
     with pytest.raises(
-        ClientRejected, match=r"was renewed from one that was revoked at .* by user:admin: lost"
+        ClientRejected,
+        match=r"was renewed from a certificate that was revoked at .* by user:admin: lost",
     ) as refused:
         watched.call(third)
     assert refused.value.metadata["revocation"].endswith(fingerprint(second.leaf))

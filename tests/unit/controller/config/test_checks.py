@@ -50,7 +50,11 @@ from tests.unit.controller.written_config import ROOT, ZONE, loaded
             "frequency_s = -1",
             "sync.frequency_s is -1.0, but must be at least 0",
         ),
-        ('root_public_key = "', 'root_public_key = "zz', "but must be 64 hexadecimal digits"),
+        (
+            'root_public_key = "',
+            'root_public_key = "zz',
+            ("but must be an Ed25519 public key as 64 hexadecimal digits"),
+        ),
         ('root_public_key = "ab', 'root_public_key = "', "trust.root_public_key is 'ababab"),
         (
             'addresses = ["127.0.0.1:7400", "localhost:7401"]',
@@ -68,7 +72,7 @@ from tests.unit.controller.written_config import ROOT, ZONE, loaded
         (
             "127.0.0.1:7500",
             "0.0.0.0:7500",
-            "without TLS a controller binds and dials loopback only",
+            "is not a loopback address, so TLS is required",
         ),
         ("localhost:7401", "region-a.example:7401", "is not a loopback address"),
     ],
@@ -103,7 +107,9 @@ def test_only_the_root_states_the_authority_of_its_own_domain(tmp_path: Path) ->
     named = 'certificate_authority = "known.pem"\n'
     root = loaded(tmp_path, ROOT.replace("[trust]\n", f"[trust]\n{named}"))
     assert root.trust.certificate_authority.endswith("known.pem")
-    with pytest.raises(ConfigError, match=r"trust\.certificate_authority is for the root"):
+    with pytest.raises(
+        ConfigError, match=r"trust\.certificate_authority is only valid on the root"
+    ):
         loaded(tmp_path, ZONE.replace("[trust]\n", f"[trust]\n{named}"))
 
 
@@ -131,7 +137,7 @@ def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
 @pytest.mark.parametrize(
     ("authority", "says"),
     [
-        ('directory = "ca"', "add [tls]"),
+        ('directory = "ca"', "requires a [tls] section"),
         (
             'directory = "ca"\nrecovery_days = 0.0',
             "ca.recovery_days is 0.0, but must be above 0",
@@ -190,8 +196,8 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "says"),
     [
-        ('user_address = "127.0.0.1:7443"', "", "needs listen.user_address"),
-        ('[tls]\ndirectory = "tls"\n', "", "only over TLS: add [tls]"),
+        ('user_address = "127.0.0.1:7443"', "", "requires listen.user_address"),
+        ('[tls]\ndirectory = "tls"\n', "", "listen.user_address requires a [tls] section"),
         ("127.0.0.1:7443", "127.0.0.1:7500", "the same port as listen.address"),
         ("127.0.0.1:7443", "people", "listen.user_address is 'people', but must be HOST:PORT"),
         ('"corp"', '"Corp@evil"', "access.oidc.name is 'Corp@evil', but must be an id"),

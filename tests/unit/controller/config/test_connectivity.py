@@ -32,7 +32,7 @@ delayed_rtt_s = 4.5
         ("[connectivity]\nreplay_backlog = 0", "replay_backlog"),
         ("[connectivity]\nautonomous_after_s = -1", "autonomous_after_s"),
         ("[connectivity]\ndisconnected_after_s = 1", "disconnected_after_s"),
-        ('[[connectivity.domains]]\ndomain = "Not An Id"', "an id"),
+        ('[[connectivity.domains]]\ndomain = "Not An Id"', "an ID"),
         (
             '[[connectivity.domains]]\ndomain = "a"\n[[connectivity.domains]]\ndomain = "a"',
             "already",

@@ -28,7 +28,7 @@ hold = true
 
 
 def test_the_store_alone_must_not_fill_the_log(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"more than half of history\.max_gib"):
+    with pytest.raises(ConfigError, match=r"must not exceed half of history\.max_gib"):
         loaded(tmp_path, ROOT + "[log]\nbudget_mib = 1024\n[history]\nmax_gib = 1\n")
 
 
@@ -56,11 +56,11 @@ hold = true
 
 @pytest.mark.parametrize("place", ["s4://x", "memory:///"])
 def test_copies_need_a_known_kind_of_store_that_keeps_them(tmp_path: Path, place: str) -> None:
-    with pytest.raises(ConfigError, match=r"history\.copies begins with"):
+    with pytest.raises(ConfigError, match=r"history\.copies has the unsupported scheme"):
         loaded(tmp_path, ROOT + f'[history]\ncopies = "{place}"\n')
 
 
 def test_the_archive_is_no_place_for_its_copies(tmp_path: Path) -> None:
     archive = loaded(tmp_path, ROOT).archive_directory
-    with pytest.raises(ConfigError, match="is the archive itself"):
+    with pytest.raises(ConfigError, match="must not be the archive directory itself"):
         loaded(tmp_path, ROOT + f'[history]\ncopies = "file://{archive}/"\n')

@@ -25,7 +25,10 @@ def test_receivers_are_read(tmp_path: Path) -> None:
         (HOOK + HOOK, "webhooks[1].name 'oncall' is already used by"),
         (HOOK.replace("https", "http"), "but must be a URL"),
         (HOOK + 'min_severity = "urgent"', "but must be one of low, medium"),
-        ('[audit_receiver]\naddress = "siem.example.org:514"\ntls = false', "by TLS only"),
+        (
+            '[audit_receiver]\naddress = "siem.example.org:514"\ntls = false',
+            "tls must be true unless",
+        ),
     ],
 )
 def test_what_would_leave_in_clear_or_twice_is_refused(

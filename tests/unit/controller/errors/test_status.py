@@ -93,7 +93,7 @@ def test_error_that_passes_says_when_to_try_again(
 
 def test_a_replica_that_is_not_the_leader_says_what_to_do_whatever_the_cause() -> None:
     status = error_to_status(JournalClosed("the leadership is lost"))
-    assert status.message.startswith("the leadership is lost; ask the other addresses")
+    assert status.message.startswith("the leadership is lost; retry, or connect to another replica")
 
 
 def test_a_malformed_request_names_its_field() -> None:

@@ -88,7 +88,7 @@ def test_a_directory_that_cannot_be_written_is_told_of_before_the_certificate_is
     files = certificate_tree.controller(DOMAIN)
     assert held_by(files, tmp_path)[0].current()[0].problem == ""
     own = held_by(files, tmp_path / "gone")[0].current()[0]
-    assert f"{tmp_path / 'gone'} cannot be written" in own.problem
+    assert f"{tmp_path / 'gone'} is not writable" in own.problem
 
 
 async def test_a_certificate_that_ends_is_an_item_of_attention(

@@ -104,7 +104,7 @@ def test_an_authority_that_has_ended_issues_nothing_and_says_so(region: Region) 
 
 def test_another_domains_authority_is_refused(region: Region) -> None:
     region.keep(region.tree.authorities["region-b"])
-    with pytest.raises(CaUnavailable, match="this controller is of domain region-a"):
+    with pytest.raises(CaUnavailable, match="this controller requires the CA of domain region-a"):
         region.issuer.authority()
 
 
@@ -116,7 +116,7 @@ def test_a_replaced_authority_issues_for_machines_once_the_controllers_own_is_of
     region.keep(authority_below(region.tree.authorities["global"], REGION, region.now))
     assert region.issuer.has_replaced(old)
     assert region.issuer.has_replaced(region.held.current.leaf)
-    with pytest.raises(CaUnavailable, match="the log does not accept"):
+    with pytest.raises(CaUnavailable, match="is not trusted according to the event log"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
     key = new_tls_key()
     own = region.issuer.issue_own(key.public_key())
@@ -132,7 +132,7 @@ def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
     region.issuer.check_published()
     new = authority_below(region.tree.authorities["global"], REGION, region.now)
     region.keep(new)
-    with pytest.raises(CaUnavailable, match="goes on by its present certificate"):
+    with pytest.raises(CaUnavailable, match="keeps its current certificate"):
         region.issuer.check_published()
     region.state_authorities(new, old)
     region.issuer.check_published()

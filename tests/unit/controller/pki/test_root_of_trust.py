@@ -30,14 +30,14 @@ def test_a_chain_is_read_for_any_of_its_roots(tmp_path: Path) -> None:
     for root in (old, new):
         assert read_root_chain(trust(root, path)) == tuple(chain.successions)
     assert read_root_chain(trust(new, "")) == ()
-    with pytest.raises(ConfigError, match="none of the roots"):
+    with pytest.raises(ConfigError, match=r"is not in trust\.root_chain"):
         read_root_chain(trust(other, path))
 
 
 def test_what_is_no_chain_is_a_fault_of_the_configuration(tmp_path: Path) -> None:
     root = Ed25519Signer.generate()
     path = tmp_path / "root-chain.bin"
-    with pytest.raises(ConfigError, match=r"cannot be read"):
+    with pytest.raises(ConfigError, match=r"failed to read"):
         read_root_chain(trust(root, path))
     for data in (b"", b"\xff\xff", b"\x0a\x02\x08\x01"):
         path.write_bytes(data)
@@ -91,7 +91,7 @@ async def test_a_chain_that_forks_from_the_log_is_a_fault_of_the_configuration(
         fork = sign_succession([], named, federation.root, Ed25519Signer.generate())
         await top.stop()
         give(top, federation.root, chain_file(tmp_path, [fork]))
-        with pytest.raises(ConfigError, match="names other roots than the log"):
+        with pytest.raises(ConfigError, match="conflicts with the root keys in the event log"):
             await top.start()
 
 

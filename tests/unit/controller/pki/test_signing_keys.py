@@ -126,7 +126,7 @@ def test_a_file_that_holds_no_key_is_no_key(path: Path) -> None:
 
 
 def test_a_controller_needs_a_key_in_its_settings_or_its_store(tmp_path: Path) -> None:
-    with pytest.raises(KeyUnreadable, match="has no signing key"):
+    with pytest.raises(KeyUnreadable, match="contains no signing key"):
         SigningKeys(KeyStore(tmp_path))
 
 

@@ -119,7 +119,7 @@ async def test_a_current_list_waits_for_nodes_that_it_would_leave_out(
         assert (len(reply.nodes), reply.read_model.pending_node_count) == (0, 1)
         code, info, message = await refusal(read(top, "global"))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
-        assert "nodes that wait: 1" in message
+        assert "pending nodes: 1" in message
     assert [node.id for node in (await read(top, "global")).nodes] == ["n1"]
 
 

@@ -158,7 +158,7 @@ async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
     await zone.top.receive_from(zone.here)
     zone.top.scripted.up.add(zone.here.name)
-    with pytest.raises(Exception, match="needs the role domain-admin"):
+    with pytest.raises(Exception, match="requires the domain-admin role"):
         await zone.top.api.restore_conflict_value(request, OPERATOR)
 
 
@@ -178,7 +178,7 @@ async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) ->
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
     higher = binding(Role.FLEET_ADMIN, ADMIN.principal)
     request = await zone.lose(key, higher, binding(Role.VIEWER, ADMIN.principal))
-    with pytest.raises(InvalidWrite, match="root domain only"):
+    with pytest.raises(InvalidWrite, match="can only be granted in the root domain"):
         await restore(zone, request, ADMIN)
 
 
@@ -187,7 +187,7 @@ async def test_an_operator_does_not_take_a_decommissioning_back(zone: CutOffZone
     request = await zone.lose(
         key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY)
     )
-    with pytest.raises(AccessDenied, match="taking a decommissioning back"):
+    with pytest.raises(AccessDenied, match="reverting a decommissioning"):
         await restore(zone, request, OPERATOR)
     request.controller = zone.here.name
     await restore(zone, request, OPERATOR)
@@ -197,9 +197,9 @@ async def test_a_restored_deletion_of_a_domain_needs_its_parents_admin_and_no_no
     zone: CutOffZone,
 ) -> None:
     request = await zone.lose(Key(ZONE, DOMAIN, EXISTENCE), GONE, EXISTS)
-    with pytest.raises(AccessDenied, match="over domain global"):
+    with pytest.raises(AccessDenied, match="in domain global"):
         await restore(zone, request, ADMIN)
-    with pytest.raises(WrongState, match="nodes still live"):
+    with pytest.raises(WrongState, match="still has nodes"):
         await restore(zone, request, FLEET_ADMIN)
 
 
@@ -209,7 +209,7 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
     request = await zone.lose(
         key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE)
     )
-    with pytest.raises(InvalidWrite, match="does not hold both ends"):
+    with pytest.raises(InvalidWrite, match="does not contain both endpoints"):
         await restore(zone, request, READER)
 
 

@@ -28,7 +28,7 @@ def test_token_outlives_a_change_of_page_size_but_not_of_the_query() -> None:
     assert parse_page(request).after == "a"
 
     request.domain = "other"
-    with pytest.raises(InvalidWrite, match="other fields"):
+    with pytest.raises(InvalidWrite, match="a different query"):
         parse_page(request)
 
 

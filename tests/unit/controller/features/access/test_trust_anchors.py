@@ -98,8 +98,8 @@ async def test_a_file_that_cannot_begin_the_fact_is_an_error_that_names_it(top: 
     many = [top.authority(ROOT)] * (MAX_CAS + 1)
     for said, pem in (
         ("no certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),
-        ("1 to 4 are expected", to_pem([zone.certificate])),
-        ("1 to 4 are expected", to_pem(each.certificate for each in many)),
+        ("expected 1 to 4", to_pem([zone.certificate])),
+        ("expected 1 to 4", to_pem(each.certificate for each in many)),
         ("root", to_pem(top.foreign().intermediates)),
     ):
         write_file(file.path, pem, private=False)

@@ -82,7 +82,7 @@ async def test_times_and_domains_out_of_reach_are_refused(
     request = attention_pb2.ListAttentionItemsRequest(as_of_time=Timestamp(seconds=1))
     code, info, text = await refusal(root.stub.ListAttentionItems(request))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
-    assert "begins later" in text
+    assert "starts after the requested time" in text
     request.as_of_time.CopyFrom(await moment())
     for limit in ("MAX_PAST_NODES", "MAX_PAST_SUBJECTS"):
         with monkeypatch.context() as patched:

@@ -349,7 +349,7 @@ async def test_a_refused_item_of_a_batch_is_audited(top: Controller) -> None:
 
 
 async def test_a_denied_creation_names_what_was_to_be_created(top: Controller) -> None:
-    with pytest.raises(grpc.aio.AioRpcError, match="needs the role"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"requires the \S+ role"):
         await send(top, "CreatePolicy", NORA, domain="north", policy_id="mine", spec={})
     assert [each.reason for each in await asked(top, resource="north/mine")] == ["ACCESS_DENIED"]
 
@@ -359,7 +359,7 @@ async def test_a_denied_look_into_another_zone_is_found_under_the_node(top: Cont
     await send(top, "CreateRoleBinding", domain="north", binding_id="logs", spec=spec)
     told = set()
     for node in ("s1", "nobody"):
-        with pytest.raises(grpc.aio.AioRpcError, match="needs the role") as denied:
+        with pytest.raises(grpc.aio.AioRpcError, match=r"requires the \S+ role") as denied:
             await top.stub.ReadLogs([tunnel_pb2.ReadLogsRequest(node=node)], metadata=NORA).read()
         told.add(denied.value.details())
     assert len(told) == 1

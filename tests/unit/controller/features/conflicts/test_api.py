@@ -259,5 +259,5 @@ async def test_conflicts_of_the_past_are_those_that_were_listed_then(pair: Pair)
     for then, wanted in zip(times, before, strict=True):
         assert await listed(as_of_time=then) == wanted
         assert await listed(as_of_time=then, states=[OPEN]) == wanted
-    with pytest.raises(ServiceError, match="begins later"):
+    with pytest.raises(ServiceError, match="starts after the requested time"):
         await listed(as_of_time=timestamp(1))

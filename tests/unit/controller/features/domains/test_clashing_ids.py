@@ -50,7 +50,7 @@ from tools.lab.waiting import until
 #: It sorts before `OURS`, so it is what a look-up without a domain finds first.
 OTHER = "other"
 GATEWAY = "nodes/gw-1"
-LEAVING = "taking a node out of the enforced"
+LEAVING = "exempting a node from the enforced policy"
 BOB: Any = {**ALICE, "metadata": (("souverix-principal", "user:bob"),)}
 
 

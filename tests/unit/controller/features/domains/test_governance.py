@@ -76,14 +76,20 @@ async def test_a_zones_own_sync_counts_until_a_call_sets_one_even_if_that_comes_
     await update(top, autonomy=full_autonomy())
     await zone.receive_from(top)
     [difference] = find_config_mismatches(zone.config, zone.state)
-    assert "is manual, and the log says continuous; the setting counts" in difference.message
+    assert (
+        "is manual in the configuration file, but continuous in the event log; the file takes precedence"
+        in difference.message
+    )
 
     await update(top, sync=CONTINUOUS)
     assert zone.links.parent is None
     await zone.receive_from(top)
 
     await until(zone.session_up, "the link")
-    assert "the log counts" in find_config_mismatches(zone.config, zone.state)[0].message
+    assert (
+        "the event log takes precedence"
+        in find_config_mismatches(zone.config, zone.state)[0].message
+    )
 
 
 async def test_a_setting_that_differs_from_the_log_is_reported(

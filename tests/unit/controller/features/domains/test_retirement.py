@@ -320,7 +320,7 @@ async def test_only_an_administrator_above_retires_and_conflicts_and_roles_end_w
         listing = conflict_pb2.ListConflictsRequest()
         assert (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
 
-        with pytest.raises(AccessDenied, match="needs the role domain-admin"):
+        with pytest.raises(AccessDenied, match="requires the domain-admin role"):
             await top.api.retire_domain(request, ADMIN)
         await top.api.retire_domain(request, FLEET_ADMIN)
 

@@ -158,7 +158,7 @@ async def test_autonomy_does_not_reach_to_the_authority_of_others(tree: Tree) ->
         transfer("global-control", "region-a", force=True, reason="take over"), as_caller()
     )
     await tree.region.receive_from(tree.top)
-    with pytest.raises(AuthorityError, match="only the master-of-record of region-a"):
+    with pytest.raises(AuthorityError, match="requires the master-of-record of region-a"):
         await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller())
 
 

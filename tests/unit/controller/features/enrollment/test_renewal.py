@@ -128,7 +128,7 @@ async def test_what_a_thief_renewed_falls_with_the_certificate_it_was_renewed_fr
     assert revocation.revocation.spec.principal == "", "it was not issued here"
     _, info, text = await refusal(asked(zone, taken, taken))
     assert info.reason == "CERTIFICATE_REVOKED"
-    assert "was renewed from one that was revoked" in text
+    assert "was renewed from a certificate that was revoked" in text
     # Of what was issued here it is known whose it is, by its fingerprint alone.
     spec = (
         await zone.stub.RevokeCertificate(

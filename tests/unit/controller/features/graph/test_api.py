@@ -139,7 +139,7 @@ async def test_an_update_keeps_the_ends_and_obeys_etag_and_mask(root: Controller
     )
     code, _, message = await refusal(root.stub.UpdateRelationship(moved))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "never change" in message
+    assert "endpoints are immutable" in message
 
 
 async def test_a_deleted_edge_is_gone_and_its_id_free_again(root: Controller) -> None:

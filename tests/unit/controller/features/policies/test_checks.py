@@ -61,8 +61,8 @@ from tests.unit.controller.rpc.cut_off_zone import (
 NODE = "nodes/n1"
 PINNED: dict[str, Any] = {"tags": ["pci"]}
 MINE = {"target_version": "mine"}
-LEAVING = "taking a node out of the enforced domains/.*/policies/pin"
-READING = "needs the role viewer over domain global"
+LEAVING = "exempting a node from the enforced policy domains/.*/policies/pin"
+READING = "requires the viewer role in domain global"
 
 Way = Callable[[CutOffZone, Caller], Awaitable[object]]
 
@@ -422,7 +422,7 @@ async def test_a_zone_does_not_choose_the_content_of_an_enforced_version(zone: C
         await offer(zone, ADMIN, "second", content("6"))
     await offer(zone, OPERATOR, "copy", content("1"))
     await offer(zone, OPERATOR, "of-another-product", content("6", "camera"))
-    with pytest.raises(WrongState, match="one release for ever"):
+    with pytest.raises(WrongState, match="releases are immutable"):
         await offer(zone, ROOT_OPERATOR, "second", content("6"))
 
 

@@ -81,7 +81,7 @@ async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) ->
             *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key)),
         ):
             assert await call.code() == grpc.StatusCode.UNAUTHENTICATED
-            assert "proof of its signing key" in await call.details()
+            assert "prove possession of its signing key" in await call.details()
 
     await tree.stop(ZONE)
     await tree.start(ZONE)

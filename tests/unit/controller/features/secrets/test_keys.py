@@ -123,8 +123,8 @@ async def test_two_domains_of_one_controller_do_not_share_secrets(tree: Tree) ->
     text = secret_for(key)
     assert received(zone, "t1", text) == VALUE
     for domain in ("t2", "zone"):
-        assert "is for the nodes of domain t1" in received(zone, domain, text)
-    assert "lacks key" in received(zone, "t2", text.replace("t1/", "t2/"))
+        assert "is encrypted for domain t1" in received(zone, domain, text)
+    assert "does not have key" in received(zone, "t2", text.replace("t1/", "t2/"))
     assert "is damaged" in received(zone, "t2", text.replace(key.name, other.name))
 
 
@@ -179,7 +179,7 @@ async def test_a_moved_site_keeps_its_own_secrets_and_loses_those_of_its_region(
     await until(lambda: has(successor, keys["global"]) and has(successor, keys["b"]))
     for domain in ("zone", "b", "global"):
         assert received(successor, "zone-b", secret_for(keys[domain])) == VALUE
-    assert "is for the nodes of domain a" in received(successor, "zone-b", secret_for(keys["a"]))
+    assert "is encrypted for domain a" in received(successor, "zone-b", secret_for(keys["a"]))
     assert (await key_of(root, "a")).name != keys["a"].name
 
 
@@ -208,7 +208,7 @@ async def test_a_controller_that_has_lost_its_seed_gets_the_keys_from_above_agai
     await region.start()
     await until(lambda: published_key("a").require(root.state).name != lost.name, "a new key")
     await until(lambda: has(region, above), "the root's key")
-    assert "lacks key" in received(region, "a", secret_for(lost))
+    assert "does not have key" in received(region, "a", secret_for(lost))
     assert received(tree["zone"], "zone", secret_for(lost)) == VALUE
 
 
@@ -258,7 +258,7 @@ async def test_a_secret_is_refused_where_no_node_could_read_it(tree: Tree) -> No
         "CreateNode": {"node_id": "n", "desired_state": values},
     }
     for method, fields in writes.items():
-        assert "is for the nodes of domain t1" in await refusal(root, method, domain="t2", **fields)
+        assert "is encrypted for domain t1" in await refusal(root, method, domain="t2", **fields)
         await call(root, method, domain="t1", **fields)
     await call(root, "CreatePolicy", domain="global", **writes["CreatePolicy"])
 

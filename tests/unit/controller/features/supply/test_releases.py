@@ -46,7 +46,7 @@ from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 A, B, C = (sha256_digest(each) for each in (b"a", b"b", b"c"))
-FOR_EVER = "one release for ever"
+FOR_EVER = "releases are immutable"
 V2 = node_pb2.DesiredState(components=app("2.0"))
 APPLY_V2 = {"apply_config": {"components": {"app": {"target_version": "2.0"}}}}
 
@@ -172,7 +172,7 @@ async def test_a_version_gets_no_other_content_by_any_write(top: Controller) -> 
         assert FOR_EVER in await why(create(top, name, release(B)))
     assert FOR_EVER in await why(create(top, "global/joined", release(B, version="app-2.0")))
     for changed in (release(B), release(A, version="2.1"), release(A, component="other")):
-        assert "cannot be changed" in await why(edit(top, "global/app", changed))
+        assert "are immutable; create a new artifact" in await why(edit(top, "global/app", changed))
     await edit(top, "global/app", release(A, labels={"tested": "yes"}))
     await delete(top, "global/app")
     await create(top, "global/app", release(B, version="3.0"))
@@ -339,9 +339,11 @@ async def test_platforms_must_be_what_the_digest_names(top: Controller) -> None:
         assert words in await why(create(top, "global/app", spec))
     await create(top, "global/app", image("amd64"))
     await edit(top, "global/app", image("amd64", "arm64"))
-    assert "cannot be changed" in await why(edit(top, "global/app", image("amd64")))
+    assert "are immutable; create a new artifact" in await why(
+        edit(top, "global/app", image("amd64"))
+    )
     for copy in (image("amd64", image_id=sha256_digest(b"d")), release(A)):
-        assert "with other platforms" in await why(create(top, "za/app", copy))
+        assert "different platform contents" in await why(create(top, "za/app", copy))
 
 
 async def test_a_command_gets_the_release_of_its_version_and_names_no_other(
@@ -376,7 +378,7 @@ async def test_content_that_is_declared_or_runs_is_deleted_only_by_force(top: Co
     )
     deletion = payload_pb2.DeletePayloadRequest(digest=A)
     await create(top, "global/app", release(A))
-    assert "artifacts/app declares it" in await why(top.stub.DeletePayload(deletion))
+    assert "artifacts/app references it" in await why(top.stub.DeletePayload(deletion))
     report = node_pb2.ActualState(components=[{"name": "app", "version": "2.0"}])
     await top.write(Key("zb", "nodes/zb", ACTUAL_STATE), report)
     assert "nodes/zb runs version 2.0" in await why(delete(top, "global/app"))

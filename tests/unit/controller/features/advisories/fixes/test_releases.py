@@ -282,7 +282,7 @@ async def test_no_edit_of_an_artifact_hides_what_is_above_the_limit(root: Contro
     await limit(root, "MEDIUM")
     for sbom in (None, clean):
         _, _, message = await refusal(edit(1, sbom=sbom))
-        assert message == f"{REFUSED}; so its SBOM cannot be removed or replaced"
+        assert message == f"{REFUSED}; the artifact's SBOM therefore cannot be removed or replaced"
     await edit(1, irreversible_reason="it converts the data")
     await edit(2, sbom=None)
     await edit(2, sbom=flawed)
@@ -323,7 +323,7 @@ async def test_a_zone_learns_of_a_release_above_by_its_plans_and_nodes(root: Con
         name="domains/global/artifacts/web-2"
     )
     _, _, message = await refusal(root.stub.ListArtifactVulnerabilities(above, **ALICE))
-    assert "needs the role viewer over domain global" in message
+    assert "requires the viewer role in domain global" in message
     request = policy_pb2.PreviewPolicyRequest(name=f"domains/{OURS}/policies/web", spec=staged("2"))
 
     async def is_told() -> bool:
