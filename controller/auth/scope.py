@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import MethodDescriptor
 
-from controller.fleet.facts import home_of
+from controller.fleet.facts import find_node_home
 from federation.state.state import FederationState
 from souverix.v1 import options_pb2
 
@@ -152,7 +152,7 @@ def _resource_domains(
     if kind == "domains":
         return {rest.partition("/")[0] or own_domain}
     if kind == "nodes":
-        home = home_of(state, name, within)
+        home = find_node_home(state, name, within)
         return {home.domain if home is not None else UNKNOWN_DOMAIN}
     return set(state.domains_of_subject.get(name, ())) or {UNKNOWN_DOMAIN}
 

@@ -52,7 +52,9 @@ def secrets_in_domain(
     """
     for subject, specs in _iter_declared_specs(state, domain):
         matching_specs = (
-            e for e in specs if any(map(matches_key, key_names_in(e.SerializeToString())))
+            candidate
+            for candidate in specs
+            if any(map(matches_key, key_names_in(candidate.SerializeToString())))
         )
         for field, ciphertext in dict.fromkeys(
             secret for spec in matching_specs for secret in iter_spec_secrets(spec)

@@ -106,7 +106,9 @@ def subject_domains(facts: Facts, subject: str) -> list[str]:
     return list(chains[0].domains if chains else domains)
 
 
-def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "") -> Home | None:
+def find_node_home(
+    facts: Facts, subject: str, within: str = "", *, lived_in: str = ""
+) -> Home | None:
     """Returns a node's home domain, or None if it is unknown (see `federation.writes.node_chains`).
 
     If several nodes share an ID, the node that owns the ID is selected by default.

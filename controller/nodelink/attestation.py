@@ -25,7 +25,7 @@ from controller.fleet.attestation.record import Submission, decide_attestation, 
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
-from controller.fleet.facts import home_of
+from controller.fleet.facts import find_node_home
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.nodelink.attestation_results import (
     RejectionAuditQueue,
@@ -294,7 +294,7 @@ class AttestationScheduler:
         submissions = []
         for row in rows.tolist():
             node = columns.ids.id_of(row)
-            home = home_of(state, f"nodes/{node}")
+            home = find_node_home(state, f"nodes/{node}")
             if home is not None and home.domain in own_domains:
                 submissions.append(Submission(node, home.domain, AttestationEvidence.AGED))
             if len(submissions) >= BATCH_SIZE:

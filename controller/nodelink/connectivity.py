@@ -21,7 +21,7 @@ from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.connectivity.due import estimate_connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Disconnect, ModeChange
-from controller.fleet.facts import exists, home_of, timestamp
+from controller.fleet.facts import exists, find_node_home, timestamp
 from controller.fleet.node_flags import HAS_LINK, may_have_flags
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
 from controller.nodelink.link import Link
@@ -306,7 +306,7 @@ class ConnectivityRecorder:
         domains = delivered_domains(table, proposal.identity.controller)
         for change, coalesced, path in due:
             subject = f"nodes/{change.node}"
-            home = home_of(proposal, subject)
+            home = find_node_home(proposal, subject)
             if (
                 home is None
                 or home.domain not in domains

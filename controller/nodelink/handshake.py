@@ -11,7 +11,7 @@ from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
-from controller.fleet.facts import Facts, Home, committed_state, exists, home_of, is_retired
+from controller.fleet.facts import Facts, Home, committed_state, exists, find_node_home, is_retired
 from controller.nodelink.agent_keys import draft_pin
 from controller.replica.journal import Journal
 from controller.replica.node_rules import draft_enrolled_node
@@ -136,7 +136,7 @@ def find_home(facts: Facts, controller: str, node: str) -> Home | None:
         ConnectionRejected: If the node was deleted or belongs to another controller.
     """
     subject = f"nodes/{node}"
-    home = home_of(facts, subject)
+    home = find_node_home(facts, subject)
     if home is None:
         return None
     home_controller = delivering_controller(committed_state(facts).authority, home.domain)

@@ -13,7 +13,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import LinkTiming
-from controller.fleet.facts import home_of
+from controller.fleet.facts import find_node_home
 from controller.nodelink.admission import AdmissionQueue
 from controller.nodelink.attestation import AttestationScheduler
 from controller.nodelink.budgets import NodeBudgets
@@ -229,7 +229,7 @@ class LinkManager:
     ) -> None:
         """Records an incident against the caller's own node, or only audits it if this controller has no such node."""
         facts = self.replica.state
-        home = home_of(facts, f"nodes/{caller.name}")
+        home = find_node_home(facts, f"nodes/{caller.name}")
         if (
             home is not None
             and caller.kind in (Kind.NODE, Kind.RELAY)

@@ -11,7 +11,7 @@ import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, home_of, set_time
+from controller.fleet.facts import Facts, find_node_home, set_time
 from controller.fleet.supply.hardware import preserve_first_hardware
 from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, NodeBudgets
@@ -101,7 +101,7 @@ def draft_reports(
     """
     domain, node, source = reporter
     subject, now_ms = f"nodes/{node}", proposal.wall_ms
-    home = home_of(proposal, subject)
+    home = find_node_home(proposal, subject)
     if home is None or home.domain != domain:
         raise NodeMoved(f"node {node} is no longer in domain {domain}")
     last_committed = last_report_sequence(proposal, *reporter)

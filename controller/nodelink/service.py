@@ -9,7 +9,7 @@ from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.facts import exists, home_of
+from controller.fleet.facts import exists, find_node_home
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
@@ -135,7 +135,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             if key.aspect == LIFECYCLE:
                 self._on_lifecycle_change(link)
                 continue
-            home = home_of(self._replica.state, key.subject)
+            home = find_node_home(self._replica.state, key.subject)
             if (
                 home is None
                 or home.domain != link.domain

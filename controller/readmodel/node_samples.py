@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 
 from controller.fleet.desired.effective import PolicyAtRevision
-from controller.fleet.facts import exists, home_of
+from controller.fleet.facts import exists, find_node_home
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import CachedPredicate, Interner
@@ -70,7 +70,7 @@ def _collision_losers(facts: StateScan) -> Iterator[tuple[str, str]]:
     """Yields (domain, subject) for nodes that lost a name collision. These nodes have no rows."""
     for domain, collision in facts.state.subjects_everywhere(names.COLLECTION):
         subject = collision.partition("/")[2]
-        home = home_of(facts, subject, lived_in=domain)
+        home = find_node_home(facts, subject, lived_in=domain)
         if home is not None and exists(facts, home.domain, subject):
             yield home.domain, subject
 

@@ -12,7 +12,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import reassigning
-from controller.fleet.facts import Facts, forwarded_from, home_of, is_retired, timestamp
+from controller.fleet.facts import Facts, find_node_home, forwarded_from, is_retired, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask
 from controller.fleet.twin.fields import check_desired_state
 from controller.fleet.twin.freshness import Freshness
@@ -70,7 +70,7 @@ def require_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
     """
     node = find_node(facts, subject, within)
     if node is None:
-        home = home_of(facts, subject, within)
+        home = find_node_home(facts, subject, within)
         metadata = {"subject": subject}
         detail = "not found"
         if home is not None:
@@ -93,7 +93,7 @@ def check_not_retired(state: FederationState, subject: str, domain: str) -> None
 
     Only the retired domain's ancestors know that ID, so they run this check before forwarding the request.
     """
-    home = home_of(state, subject, domain)
+    home = find_node_home(state, subject, domain)
     if home is not None and is_retired(state, home.domain):
         raise AlreadyExists(
             f"{subject} was retired with its domain, and IDs cannot be reused",

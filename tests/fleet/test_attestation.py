@@ -27,7 +27,7 @@ def test_a_changed_file_quarantines_the_node_until_it_is_verified_again(fleet: F
     assert root.node_ids("phase = QUARANTINED") == ["edge-1"]
     assert [item.resource for item in zone.attention("ATTESTATION_FAILED")] == ["nodes/edge-1"]
     release = "set lifecycle edge-1 release-from-quarantine --reason fixed"
-    assert "not verified since" in root.ctl(release, code=ExitCode.CONFLICT).err
+    assert "has not been verified since" in root.ctl(release, code=ExitCode.CONFLICT).err
 
     measured.write_text("mode = strict\n")
     root.ctl("create attestation edge-1 --wait")

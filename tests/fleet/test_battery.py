@@ -27,7 +27,8 @@ def test_a_rollout_waits_for_a_battery_to_charge(fleet: Fleet) -> None:
     fleet.advance(seconds=10)
     assert root.node_ids("config_hash.app:*") == ["charged", "mains"]
     assert (
-        "its battery has 0 %, and a change needs 30 %" in root.ctl("rollout status global/v2").out
+        "the battery is at 0%, but a change requires 30%"
+        in root.ctl("rollout status global/v2").out
     )
 
     empty.hardware.battery_pct = 35

@@ -30,8 +30,8 @@ def test_a_node_is_activated_automatically_and_quarantined_from_the_root(fleet: 
     assert phases == ["PROVISIONING", "ENROLLED", "ACTIVE", "QUARANTINED"]
     assert timeline(root) == timeline(zone)
     _, enrolled, activated, _ = timeline(zone)
-    assert enrolled["reason"].startswith("its agent was admitted: ")
-    assert activated["reason"].startswith("its agent reports: health ")
+    assert enrolled["reason"].startswith("agent admitted: ")
+    assert activated["reason"].startswith("agent reported health ")
     assert enrolled["decided_by"] == activated["decided_by"] == "controller:zone-control"
 
 
@@ -39,7 +39,7 @@ def test_a_lost_node_wipes_itself_when_it_returns_with_an_expired_certificate(fl
     root, node = fleet.root, fleet.add_node("edge-1")
     identity = node.data_dir / "tls/identity.pem"
     node.stop()
-    root.ctl("set lifecycle edge-1 begin-emergency-decommission --reason stolen")
+    root.ctl("set lifecycle edge-1 start-emergency-decommission --reason stolen")
     fleet.clock.block(seconds=3 * 86_400)
     fleet.advance(seconds=3)
     assert root.node("edge-1").lifecycle.wipe_not_confirmed

@@ -116,7 +116,7 @@ def test_revoking_a_token_needs_no_access_to_its_policies(fleet: Fleet, zone: Co
 
 def test_a_machine_cannot_take_the_name_of_a_declared_node(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("create node till --tag payments")
-    assert "is taken" in enroll(fleet, zone, "till", zone.create_token(), code=2).err
+    assert "is already in use" in enroll(fleet, zone, "till", zone.create_token(), code=2).err
 
 
 def test_a_machine_cannot_hold_a_name_until_it_is_declared(fleet: Fleet, zone: Controller) -> None:
@@ -132,7 +132,7 @@ def test_an_approved_machine_cannot_wait_until_its_name_is_declared(
     enroll(fleet, zone, "till", token, code=1)
     zone.ctl("pki approve zone/till --reason seen")
     zone.ctl("create node till --tag payments")
-    assert "is taken" in enroll(fleet, zone, "till", token, code=2).err
+    assert "is already in use" in enroll(fleet, zone, "till", token, code=2).err
 
 
 def test_without_open_enrollment_only_a_named_token_needs_no_approval(fleet: Fleet) -> None:

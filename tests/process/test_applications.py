@@ -50,7 +50,7 @@ def test_a_component_is_added_and_removed_in_each_way(site: Site) -> None:
 
     site.ctl("create", "policy", "site/web", *ADD)
     assert "componentDrifts" in drift("open")
-    assert "has not allowed the updater files" in drift("shut")
+    assert "updater files is not allowed" in drift("shut")
     assert site.ctl.run("command", "apply-desired", "shut", "--wait").code
     site.ctl("command", "apply-desired", "open", "--wait")
     wait_until(lambda: "DRIFT_STATE_IN_SPEC" in drift("open"), "no drift")

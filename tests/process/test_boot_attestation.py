@@ -74,10 +74,10 @@ def test_a_signed_kernel_is_verified_through_a_relay_and_a_changed_log_is_report
 
         good = log.read_bytes()
         boot.main([str(tpm.path), str(files), "--kernel", "vmlinuz-2"])
-        assert "EFI program 3 of 3 is of no verified release" in attest(1)
+        assert "EFI program 3 of 3 does not belong to a verified release" in attest(1)
         chain = " ".join(ctl("describe", "node", NODE).out.split())
         assert "boot failed EFI program 3 of 3" in chain
         log.write_bytes(good)
-        assert "the boot log is not what the TPM has measured" in attest(1)
+        assert "the boot log does not match the TPM's measurements" in attest(1)
         boot.main([str(tpm.path), str(files)])
         attest(0)

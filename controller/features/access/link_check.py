@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.facts import home_of
+from controller.fleet.facts import find_node_home
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import ConnectionRejected, find_home
 from controller.replica.children import child_controllers
@@ -32,7 +32,7 @@ def _why_no_child(replica: Replica, caller: Identity) -> str:
 def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:
     config, state, node = replica.config, replica.state, caller.name
     # What lives outside the certificate's domain is not told.
-    known = home_of(state, f"nodes/{node}")
+    known = find_node_home(state, f"nodes/{node}")
     domain = known.domain if known else config.controller.domain
     if domain != caller.domain and not state.authority.is_within(domain, caller.domain):
         return access_pb2.LinkCheck(

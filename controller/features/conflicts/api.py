@@ -11,7 +11,13 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare, resource_blocker
 from controller.fleet.assignment.membership import reassigning
-from controller.fleet.facts import Facts, committed_state, get_conflict_ledger, home_of, timestamp
+from controller.fleet.facts import (
+    Facts,
+    committed_state,
+    find_node_home,
+    get_conflict_ledger,
+    timestamp,
+)
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import (
@@ -177,7 +183,7 @@ class ConflictService(ServicePart):
         domain and bypasses its rules. So only the winner may be restored, and the caller needs the role in both
         domains. Raises `AccessDenied`, `WrongState`.
         """
-        home = home_of(facts, key.subject, lived_in=key.domain)
+        home = find_node_home(facts, key.subject, lived_in=key.domain)
         if home is None or home.domain == key.domain or key.aspect == PLACEMENT:
             return
         role = RULES[aspects_to_check(key)[0]].role

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.fleet.audit.changes import changes_between, truncate_value
-from controller.fleet.facts import Facts, exists, home_of
+from controller.fleet.facts import Facts, exists, find_node_home
 from controller.fleet.three_way_merge import Document, Path, merge_documents
 from controller.fleet.twin.fields import (
     check_desired_state,
@@ -126,7 +126,7 @@ def resource_blocker(facts: Facts, key: Key) -> str:
     has_labels = "labels" in aspect.message.DESCRIPTOR.fields_by_name
     if aspect not in _VALIDATORS and not (aspect in RULES and has_labels):
         return f"{aspect} values cannot be merged"
-    home = home_of(facts, subject, lived_in=domain)
+    home = find_node_home(facts, subject, lived_in=domain)
     if home is not None and home.domain != domain:
         return f"the node has left domain {domain}"
     if facts.siblings(Key(domain, subject, EXISTENCE)) and not exists(facts, domain, subject):

@@ -21,7 +21,7 @@ from controller.features.domains.outage_recorder import outage_key
 from controller.fleet.facts import (
     effective_ms,
     exists,
-    home_of,
+    find_node_home,
     optional_ms,
     set_duration,
     timestamp,
@@ -171,7 +171,7 @@ class _Report:
             subjects = [each for each in subjects if self._nodes.has(each[1])]
         scan = StateScan(self._state, [subject for _, subject in subjects])
         for domain, subject in subjects:
-            home, key = home_of(scan, subject), Key(domain, subject, LINK_STATE)
+            home, key = find_node_home(scan, subject), Key(domain, subject, LINK_STATE)
             write = scan.winner(key)
             if home is None or home.domain != domain or write is None:
                 continue

@@ -14,7 +14,7 @@ from controller.fleet.enrollment.hardware import (
     iter_listings,
     read_key_entry,
 )
-from controller.fleet.facts import Facts, exists, get_authority_table, home_of
+from controller.fleet.facts import Facts, exists, find_node_home, get_authority_table
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_node_spec
 from federation.errors import InvalidField, InvalidWrite, WrongState
@@ -96,7 +96,7 @@ class ImportCheck(NamedTuple):
         """Raises `WrongState` if the TPM would take the place of a node unasked, or beyond the caller's rights."""
         facts, node = self.facts, entry.node
         site = enrolling_domain(facts, self.domain)
-        home = home_of(facts, f"nodes/{node}", site)
+        home = find_node_home(facts, f"nodes/{node}", site)
         if home is None:
             return
         domain = home.domain

@@ -42,7 +42,7 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
-from controller.fleet.facts import home_of, resource_name, subject_domains
+from controller.fleet.facts import find_node_home, resource_name, subject_domains
 from controller.fleet.twin.fields import check_id
 from controller.nodelink.agent_keys import draft_tpm_release
 from controller.pki.issuing import Issuer
@@ -357,7 +357,7 @@ class JoinService(ServicePart):
 def _release_tpm(proposal: Proposal, newcomer: TokenApplicant, leaf: x509.Certificate) -> None:
     """Ends the binding of a node that a token has admitted with a key in a file."""
     subject, principal = f"nodes/{newcomer.node}", f"token:{newcomer.token.id}"
-    home = home_of(proposal, subject, newcomer.token.domain)
+    home = find_node_home(proposal, subject, newcomer.token.domain)
     binding = None if home is None else TPM_BINDING.read(proposal, home.domain, subject)
     if home is None or binding is None:
         return

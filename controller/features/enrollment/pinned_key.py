@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.facts import exists, home_of
+from controller.fleet.facts import exists, find_node_home
 from controller.fleet.trust import WithdrawnCa
 from controller.nodelink.agent_keys import is_bound_to_certificate, is_pinned_before
 from controller.replica.replica import Replica
@@ -25,7 +25,7 @@ def check_pinned_key(
     """Raises `EnrollmentRejected` unless the pinned key of the machine that the certificate names has signed."""
     state, node = replica.state, client.identity.name
     subject = f"nodes/{node}"
-    home = home_of(state, subject)
+    home = find_node_home(state, subject)
     pinned = None if home is None else AGENT_KEY.read(state, home.domain, subject)
     if (
         home is None

@@ -38,7 +38,7 @@ from controller.fleet.enrollment.tpm_admission import (
     TpmAdmissionDecision,
     TpmApplicant,
 )
-from controller.fleet.facts import Facts, exists, home_of, resource_name
+from controller.fleet.facts import Facts, exists, find_node_home, resource_name
 from controller.nodelink.agent_keys import draft_key_release, pinned_key
 from controller.nodelink.links import Links
 from controller.pki.issuing import Issuer
@@ -151,7 +151,7 @@ class TpmEnrollments(ServicePart):
         )
 
     def _has_agent_key(self, said: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest) -> bool:
-        home = home_of(self._state, f"nodes/{said.node}", self._own_domain)
+        home = find_node_home(self._state, f"nodes/{said.node}", self._own_domain)
         pinned = pinned_key(self._state, home.domain, said.node) if home is not None else b""
         message = tpm_claim_message(request.nonce, request.claim)
         return bool(pinned) and Ed25519Verifier().verify(pinned, message, request.agent_signature)
@@ -215,7 +215,7 @@ class TpmEnrollments(ServicePart):
         if link is not None:
             heard_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
             return link.run not in runs and heard_ms > after_ms
-        home = home_of(self._state, f"nodes/{node}", self._own_domain)
+        home = find_node_home(self._state, f"nodes/{node}", self._own_domain)
         last = None if home is None else LINK_STATE.read(self._state, home.domain, f"nodes/{node}")
         return (
             last is not None

@@ -21,7 +21,7 @@ from controller.fleet.edges import (
     declared_edge,
     load_declared_edges,
 )
-from controller.fleet.facts import Facts, committed_state, home_of
+from controller.fleet.facts import Facts, committed_state, find_node_home
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints
@@ -195,7 +195,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
-            home = home_of(self._state, vertex)
+            home = find_node_home(self._state, vertex)
             return home.domain if home is not None else ""
         if collection == CONTROLLERS:
             return min(self._state.authority.domains_represented_by(vertex_id), default="")

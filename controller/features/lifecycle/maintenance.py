@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from controller.fleet.facts import Facts, exists, home_of
+from controller.fleet.facts import Facts, exists, find_node_home
 from controller.fleet.lifecycle.transitions import end_expired_maintenance
 from controller.fleet.node_flags import EXPIRES, may_have_flags
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -66,7 +66,7 @@ class MaintenanceExpiry(Reconciler[Key]):
 
     def _recorded(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
         """Returns the state of a node, or None if it is gone, or another controller decides."""
-        home = home_of(facts, key.subject) if self.decides(key.domain) else None
+        home = find_node_home(facts, key.subject) if self.decides(key.domain) else None
         if home is None or home.domain != key.domain or not exists(facts, *key[:2]):
             return None
         recorded: lifecycle_pb2.LifecycleState | None = key.read(facts)

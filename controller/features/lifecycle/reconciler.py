@@ -12,7 +12,13 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, arrived_ms, exists, find_conflicted_aspects, home_of
+from controller.fleet.facts import (
+    Facts,
+    arrived_ms,
+    exists,
+    find_conflicted_aspects,
+    find_node_home,
+)
 from controller.fleet.lifecycle.evidence import (
     REPORTED_WITHIN_MS,
     immediate_transitions,
@@ -108,7 +114,7 @@ class LifecycleReconciler(Reconciler[str]):
 
     def _transition(self, proposal: Proposal, subject: str) -> None:
         due = self._due_transitions(proposal, subject)
-        home = home_of(proposal, subject)
+        home = find_node_home(proposal, subject)
         if home is None or not isinstance(due, list):
             return
         key = Key(home.domain, subject, LIFECYCLE)
@@ -149,7 +155,7 @@ class LifecycleReconciler(Reconciler[str]):
 
     def _deciding_domain(self, facts: Facts, subject: str) -> str | None:
         """Returns the node's domain. None if this controller does not decide there or the lifecycle is in conflict."""
-        home = home_of(facts, subject)
+        home = find_node_home(facts, subject)
         if home is None or home.domain not in self._domains:
             return None
         if not exists(facts, home.domain, subject):

@@ -8,7 +8,7 @@ import math
 from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
-from controller.fleet.facts import effective_ms, home_of, set_time, subject_domains
+from controller.fleet.facts import effective_ms, find_node_home, set_time, subject_domains
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
 from controller.readmodel.lineage import EventRef, head_refs
@@ -48,7 +48,7 @@ class NodeHistory(ServicePart):
         end_ms = request.end_time.ToMilliseconds() if request.HasField("end_time") else math.inf
         if end_ms < start_ms:
             raise InvalidField("end_time", "is before start_time")
-        home = home_of(self._state, subject) or require_node(self._state, subject).home
+        home = find_node_home(self._state, subject) or require_node(self._state, subject).home
         for aspect in request.aspects:
             if aspect not in LISTED_ASPECTS:
                 raise InvalidField(
@@ -127,7 +127,7 @@ def _is_minor(event: event_pb2.Event, min_severity: observation_pb2.EventSeverit
 
 
 def _standing(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventStatus:
-    home = home_of(state, key.subject) if key.subject.startswith("nodes/") else None
+    home = find_node_home(state, key.subject) if key.subject.startswith("nodes/") else None
     has_moved = home is not None and home.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):
         return history_pb2.EVENT_STATUS_SUPERSEDED

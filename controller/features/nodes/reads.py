@@ -22,7 +22,7 @@ from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
-from controller.fleet.facts import Facts, home_of, set_duration, set_time, subject_domains
+from controller.fleet.facts import Facts, find_node_home, set_duration, set_time, subject_domains
 from controller.fleet.lifecycle.stages import (
     LifecycleStage,
     LifecycleTrigger,
@@ -101,7 +101,7 @@ class NodeReads(ServicePart):
             time_ms = parse_as_of_time_ms(request)
             facts = await nodes_at(self._replica, [subject], time_ms)
             freshness = freshness_at(self._replica, facts, time_ms)
-            if (past_home := home_of(facts, subject)) is not None:
+            if (past_home := find_node_home(facts, subject)) is not None:
                 self._replica.authorizer.check_domain(
                     method_for_request(request), caller, past_home.domain
                 )
@@ -451,7 +451,7 @@ class _NodeView:
 
     def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: DomainVisibility) -> None:
         """Fills in why a node is no longer visible."""
-        home = home_of(self._state, reply.deleted)
+        home = find_node_home(self._state, reply.deleted)
         if home is not None and not self._query.holds(home.domain):
             reply.cause = reads_pb2.REMOVAL_CAUSE_MOVED
             reply.moved_to_domain = home.domain if sees(home.domain) else ""

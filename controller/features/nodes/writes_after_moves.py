@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from controller.fleet.assignment.membership import reassigning
-from controller.fleet.facts import home_of
+from controller.fleet.facts import find_node_home
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.state.state import Applied
 from federation.writes.placement import (
@@ -54,7 +54,7 @@ class WritesAfterMoves(Reconciler[str]):
         return partial(self._carry, subject=key) if can_carry else RETRY_S
 
     def _carry(self, proposal: Proposal, subject: str) -> None:
-        home = home_of(proposal, subject)
+        home = find_node_home(proposal, subject)
         with reassigning(proposal, home.domain, subject, self.principal) if home else nullcontext():
             carried = copy_late_writes(proposal, subject)
         if carried:

@@ -13,7 +13,7 @@ from controller.features.rotation.people import People
 from controller.features.rotation.phases import outgoing
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.enrollment import enrollments
-from controller.fleet.facts import exists, home_of, subject_domains
+from controller.fleet.facts import exists, find_node_home, subject_domains
 from controller.fleet.trust import DomainTrust
 from controller.nodelink.agent_keys import is_bound_to_certificate, is_pinned_before
 from controller.nodelink.links import Links
@@ -201,7 +201,7 @@ class StragglerSearch:
         reason = demand.lacks(chain.issuer_key, held)
         if not reason:
             return None
-        home = home_of(state, subject)
+        home = find_node_home(state, subject)
         if not (
             home is not None
             and home.domain == domain

@@ -16,7 +16,7 @@ from controller.auth.methods import METHODS, method_for_request
 from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
 from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
-from controller.fleet.facts import home_of
+from controller.fleet.facts import find_node_home
 from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import BlobStore
@@ -214,7 +214,7 @@ class PayloadMethods(ServicePart):
         if kind == "relay":
             served = set(delivered_domains(table, delivering_controller(table, domain) or ""))
         else:
-            home = home_of(self._state, f"nodes/{name}")
+            home = find_node_home(self._state, f"nodes/{name}")
             served = {home.domain} if home is not None else set()
         return {domain, *(each for each in served if table.is_within(each, domain))}
 

@@ -10,7 +10,7 @@ from controller.auth.caller import Caller
 from controller.auth.scope import UNKNOWN_DOMAIN
 from controller.errors.exceptions import AccessDenied, DataRestricted
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.facts import exists, home_of
+from controller.fleet.facts import exists, find_node_home
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.rpc.host import Host
@@ -47,7 +47,7 @@ class Routes:
 
     def domain_of(self, node: str) -> str:
         """Returns the domain in which a node lives, or `UNKNOWN_DOMAIN`."""
-        home = home_of(self._state, f"nodes/{node}")
+        home = find_node_home(self._state, f"nodes/{node}")
         if home is None or not exists(self._state, home.domain, f"nodes/{node}"):
             return UNKNOWN_DOMAIN
         return home.domain

@@ -240,7 +240,7 @@ def _record_previous_version(
         return baseline.previous
     installed_version, _ = _reported_version_and_hash(component, reported)
     latest_updates = (
-        e.updates[0] for e in reported.components if e.updates and e.name == component
+        item.updates[0] for item in reported.components if item.updates and item.name == component
     )
     version = next(
         (
@@ -252,7 +252,9 @@ def _record_previous_version(
     )
     # If the node passed through an intermediate version since its last statement, the old measurements do not belong to
     # that version.
-    pending_versions = {e.version for e in baseline.open_updates if e.component == component}
+    pending_versions = {
+        item.version for item in baseline.open_updates if item.component == component
+    }
     others = tuple(update for update in baseline.previous if update.component != component)
     if not version or version in pending_versions:
         return others
@@ -268,9 +270,11 @@ def _fill_missing_measurements(
     planned_update.CopyFrom(update)
     files = {file.name for file in update.measurements.files}
     registers = {measurement.register for measurement in update.measurements.registers}
-    planned_update.measurements.files.extend(e for e in measurements.files if e.name not in files)
+    planned_update.measurements.files.extend(
+        known for known in measurements.files if known.name not in files
+    )
     planned_update.measurements.registers.extend(
-        e for e in measurements.registers if e.register not in registers
+        known for known in measurements.registers if known.register not in registers
     )
     return planned_update
 

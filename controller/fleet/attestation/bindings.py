@@ -5,7 +5,7 @@ from __future__ import annotations
 from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from controller.fleet.facts import Facts, committed_state, home_of, timestamp
+from controller.fleet.facts import Facts, committed_state, find_node_home, timestamp
 from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.keys import public_key_hash
@@ -37,7 +37,7 @@ def read_binding_record(facts: Facts, node: str, within: str) -> TpmBinding | No
         facts.winner(Key(domain, subject, TPM_BINDING)) is None for domain in (within, *domains)
     ):
         return None
-    home = home_of(facts, subject, within)
+    home = find_node_home(facts, subject, within)
     return None if home is None else TPM_BINDING.read(facts, home.domain, subject)
 
 

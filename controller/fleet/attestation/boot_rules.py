@@ -55,7 +55,11 @@ class ReleasedPrograms:
         """
         if (domain, rule_domain) not in self._programs:
             index, programs = self._supply_policy.index, []
-            for artifact in (a for d in index.path(rule_domain) for a in index.all_artifacts(d)):
+            for artifact in (
+                candidate
+                for ancestor in index.path(rule_domain)
+                for candidate in index.all_artifacts(ancestor)
+            ):
                 measurements = artifact.write.body().measurements
                 has_programs = artifact.exists and (
                     measurements.kernels or measurements.boot_loaders
@@ -63,14 +67,16 @@ class ReleasedPrograms:
                 if has_programs and not index.why_held_back(artifact.claim):
                     coverage = self._supply_policy.evaluate(domain, artifact)
                     programs += [
-                        (e.digest, EfiProgram(coverage, is_kernel=True))
-                        for e in measurements.kernels
+                        (entry.digest, EfiProgram(coverage, is_kernel=True))
+                        for entry in measurements.kernels
                     ]
                     programs += [
-                        (e.digest, EfiProgram(coverage, is_kernel=False))
-                        for e in measurements.boot_loaders
+                        (entry.digest, EfiProgram(coverage, is_kernel=False))
+                        for entry in measurements.boot_loaders
                     ]
-            self._programs[domain, rule_domain] = dict(sorted(programs, key=lambda e: _rank(e[1])))
+            self._programs[domain, rule_domain] = dict(
+                sorted(programs, key=lambda entry: _rank(entry[1]))
+            )
         return self._programs[domain, rule_domain]
 
 

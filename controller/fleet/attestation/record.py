@@ -34,7 +34,7 @@ from controller.fleet.attestation.policy import (
 )
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence, Integrity, next_integrity_state
-from controller.fleet.facts import Facts, exists, home_of, summarize_names
+from controller.fleet.facts import Facts, exists, find_node_home, summarize_names
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import (
@@ -352,7 +352,7 @@ def decide_attestation(
         released: The EFI programs that artifacts declare, for the boot rules.
     """
     subject, domain = submission.subject, submission.domain
-    home = home_of(facts, subject)
+    home = find_node_home(facts, subject)
     if home is None or home.domain != domain or not exists(facts, domain, subject):
         return None
     expected = resolve_attestation_policy(facts, domain)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controller.fleet.facts import exists, home_of, summarize_names
+from controller.fleet.facts import exists, find_node_home, summarize_names
 from controller.fleet.node_flags import IS_HOME
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.rules.authority import AuthorityTable
@@ -76,7 +76,7 @@ def _resolve_node_ids(
     out_of_scope: list[str] = []
     for node in sorted(set(ids)):
         subject = f"nodes/{node}"
-        home = home_of(state, subject)
+        home = find_node_home(state, subject)
         if home is None or not exists(state, home.domain, subject):
             unknown_nodes.append(node)
         elif not state.authority.is_within(home.domain, own_domain):
@@ -148,5 +148,5 @@ def _is_home_domain(scan: StateScan, domain: str, subject: str) -> bool:
             return False
         if len(scan.state.domains_of_subject[subject]) == 1:
             return True
-    home = home_of(scan, subject)
+    home = find_node_home(scan, subject)
     return home is not None and home.domain == domain and exists(scan, domain, subject)

@@ -376,7 +376,9 @@ def _resolve_removal(
     """
     software = {updater, updater._replace(name=VERSION_FIELD)}
     if enforcing := [
-        e.name for e in _enforced_policies(policies) if software & set(list_declared_fields(e.spec))
+        policy.name
+        for policy in _enforced_policies(policies)
+        if software & set(list_declared_fields(policy.spec))
     ]:
         contributions[updater] = [
             contribution

@@ -58,9 +58,9 @@ def declared_releases(declaration: StateDeclaration) -> frozenset[DeclaredReleas
         for field, version in get_declared_versions(declaration).items()
     )
     updaters = (
-        DeclaredRelease(name, "", e.updater)
-        for name, e in declaration.components.items()
-        if e.updater
+        DeclaredRelease(name, "", spec.updater)
+        for name, spec in declaration.components.items()
+        if spec.updater
     )
     return frozenset((*versions, *updaters))
 

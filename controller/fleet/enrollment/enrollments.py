@@ -20,7 +20,7 @@ from controller.fleet.enrollment.stages import (
     advance_stage,
     stage_at,
 )
-from controller.fleet.facts import Facts, home_of, resource_name, subject_domains, timestamp
+from controller.fleet.facts import Facts, find_node_home, resource_name, subject_domains, timestamp
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
@@ -217,7 +217,7 @@ def _check_software_key_allowed(
     cannot.
     """
     own_domain, subject = applicant.token.domain, f"nodes/{applicant.node}"
-    home = home_of(facts, subject, own_domain)
+    home = find_node_home(facts, subject, own_domain)
     domain = home.domain if home is not None else own_domain
     # A TPM-bound node must not be able to switch to software keys by enrolling as a relay.
     if (

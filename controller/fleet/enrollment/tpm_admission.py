@@ -40,8 +40,8 @@ from controller.fleet.enrollment.trust_chain import latest_bound_quote
 from controller.fleet.facts import (
     Facts,
     exists,
+    find_node_home,
     get_authority_table,
-    home_of,
     subject_domains,
     timestamp,
 )
@@ -153,7 +153,7 @@ class TpmAdmission:
         self._is_named = self._token is not None and bool(self._token.spec.node)
         self._node = self._name()
         self._subject = f"nodes/{self._node}"
-        self._home = home_of(facts, self._subject, site.domain)
+        self._home = find_node_home(facts, self._subject, site.domain)
         if self._home is not None:
             self._domain = self._home.domain
             # A domain's key list cannot admit TPMs for nodes outside that domain's subtree.
@@ -252,7 +252,7 @@ class TpmAdmission:
     def _holds(self, node: str) -> bool:
         """Returns whether the TPM is bound to `node` and that node is not retired."""
         facts, subject = self._facts, f"nodes/{node}"
-        home = home_of(facts, subject, self._site.domain)
+        home = find_node_home(facts, subject, self._site.domain)
         binding = read_binding_record(facts, node, self._site.domain)
         if home is None or binding is None or not exists(facts, home.domain, subject):
             return False

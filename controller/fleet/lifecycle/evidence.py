@@ -192,7 +192,11 @@ def immediate_transitions(
         and has_current_report(evidence, provisioned_stamp)
         and evidence.report.runtime.health in _ACTIVATION_HEALTH
     ):
-        versions = (f", {e.name} {e.version}" for e in evidence.report.components if e.version)
+        versions = (
+            f", {component.name} {component.version}"
+            for component in evidence.report.components
+            if component.version
+        )
         reason = f"health {_format_health(evidence)}"
         reason += "".join(versions)[:MAX_REASON_CHARS]
         requests.append(TransitionRequest(LifecycleTrigger.ACTIVATE, f"agent reported {reason}"))

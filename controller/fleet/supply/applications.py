@@ -30,7 +30,8 @@ def find_application_blocker(actual: node_pb2.ActualState, name: str, updater: s
     if updater not in REMOVALS and reported_updater(actual, name) not in ("", updater, *REMOVALS):
         return "the application was installed by a different updater; remove it first"
     other_application_count = sum(
-        e.is_application and e.name != name and e.updater != PURGED for e in actual.components
+        other.is_application and other.name != name and other.updater != PURGED
+        for other in actual.components
     )
     if other_application_count >= MAX_APPLICATIONS and updater not in REMOVALS:
         return f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an application first"

@@ -19,7 +19,11 @@ from souverix.v1 import artifact_pb2, observation_pb2
 
 def referenced_blobs(spec: artifact_pb2.ArtifactSpec) -> list[observation_pb2.BlobRef]:
     """Returns the blobs that an artifact references: its SBOMs and large signature envelopes."""
-    blobs = (spec.sbom, *(c.sbom for c in spec.platforms), *(e.blob for e in spec.envelopes))
+    blobs = (
+        spec.sbom,
+        *(content.sbom for content in spec.platforms),
+        *(envelope.blob for envelope in spec.envelopes),
+    )
     return [blob for blob in blobs if blob.digest]
 
 

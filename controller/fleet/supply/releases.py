@@ -43,8 +43,11 @@ class NodeRelease(NamedTuple):
     @property
     def sbom(self) -> observation_pb2.BlobRef | None:
         """The platform-specific SBOM, or else the artifact's SBOM, or None."""
-        holders = (self.content, self.spec)
-        return next((e.sbom for e in holders if e is not None and e.HasField("sbom")), None)
+        sources = (self.content, self.spec)
+        return next(
+            (source.sbom for source in sources if source is not None and source.HasField("sbom")),
+            None,
+        )
 
 
 def find_release_by_digest(
@@ -72,7 +75,11 @@ def find_release_by_digest(
         for content in release_contents(artifact.write.body())
         if installed_digest(content) == digest
     ]
-    return min(matches, key=lambda e: (e.spec.version != version, not e.is_verified), default=None)
+    return min(
+        matches,
+        key=lambda release: (release.spec.version != version, not release.is_verified),
+        default=None,
+    )
 
 
 def release_message(

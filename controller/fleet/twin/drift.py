@@ -158,10 +158,12 @@ class NodeDrift:
             config.last_sync_time.CopyFrom(drift.last_sync_time)
             config.stale_by.CopyFrom(drift.stale_by)
         policy_drifts = [
-            e.detail for e in self.objects if isinstance(e.detail, drift_pb2.PolicyDrift)
+            entry.detail
+            for entry in self.objects
+            if isinstance(entry.detail, drift_pb2.PolicyDrift)
         ]
         value_drifts = [
-            e.detail for e in self.objects if isinstance(e.detail, drift_pb2.ValueDrift)
+            entry.detail for entry in self.objects if isinstance(entry.detail, drift_pb2.ValueDrift)
         ]
         if policy_drifts or self.compliance.violations:
             policy = drift.policy_drift

@@ -18,8 +18,8 @@ from controller.fleet.facts import (
     effective_ms,
     exists,
     find_conflicted_aspects,
+    find_node_home,
     get_authority_table,
-    home_of,
     is_unconfirmed,
     select_winners,
     set_duration,
@@ -186,7 +186,7 @@ def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
     """Looks up a node, or returns None if it is deleted or unknown. If IDs collide, prefers a node in the subtree
     `within`.
     """
-    home = home_of(facts, subject, within)
+    home = find_node_home(facts, subject, within)
     if home is None or not exists(facts, home.domain, subject):
         return None
     return NodeAt(subject, home)

@@ -19,7 +19,7 @@ from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.domain_rules import domain_requiring_hardware_keys
 from controller.fleet.enrollment.enrollments import read_issued_certificate
-from controller.fleet.facts import Home, home_of
+from controller.fleet.facts import Home, find_node_home
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import (
     REJECTED_RETRY_S,
@@ -278,7 +278,7 @@ class Identification:
         if client is None:
             return
         facts, identity, hello = self._link_manager.replica.state, client.identity, self.hello
-        home = home_of(facts, f"nodes/{hello.node}")
+        home = find_node_home(facts, f"nodes/{hello.node}")
         domain = home.domain if home else self._link_manager.replica.config.controller.domain
         self._is_own = identity.name == hello.node and self._is_of(
             identity, (Kind.NODE, Kind.RELAY), domain
@@ -298,7 +298,7 @@ class Identification:
         controller.
         """
         link_manager, node, client = self._link_manager, self.hello.node, current_client()
-        home = home_of(link_manager.replica.state, f"nodes/{node}")
+        home = find_node_home(link_manager.replica.state, f"nodes/{node}")
         if client is None or home is None or client.identity.kind is not Kind.NODE:
             return
         if current_freshness(link_manager.replica).reachable(home.domain) is not True:

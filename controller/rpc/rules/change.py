@@ -12,7 +12,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.fleet.desired.release_review import ReviewedRelease
-from controller.fleet.facts import Facts, Home, home_of
+from controller.fleet.facts import Facts, Home, find_node_home
 from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.events.codec import Write
@@ -86,7 +86,7 @@ class RecordChange(NamedTuple, Generic[B]):
 
         The domain disambiguates between nodes that have the same ID.
         """
-        return home_of(self.before, self.key.subject, lived_in=self.key.domain)
+        return find_node_home(self.before, self.key.subject, lived_in=self.key.domain)
 
     def has_role(self, role: Role, domain: str) -> bool:
         """Returns whether the caller has `role` in `domain`. Always True if RBAC is disabled."""

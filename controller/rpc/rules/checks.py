@@ -10,7 +10,7 @@ from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.facts import Facts, committed_state, home_of
+from controller.fleet.facts import Facts, committed_state, find_node_home
 from controller.fleet.lifecycle.stages import (
     TRANSITIONS,
     LifecycleStage,
@@ -207,7 +207,7 @@ def _check_endpoints(
     facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, can_read: DomainVisibility
 ) -> None:
     for endpoint in edge_endpoints(spec):
-        node_home = home_of(facts, endpoint) if endpoint.startswith(f"{NODES}/") else None
+        node_home = find_node_home(facts, endpoint) if endpoint.startswith(f"{NODES}/") else None
         if not can_read(
             node_home.domain if node_home is not None else endpoint.removeprefix(f"{DOMAINS}/")
         ):

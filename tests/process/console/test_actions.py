@@ -138,7 +138,7 @@ def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> Non
     )
     again = running.operator.ask("quarantine", **some)
     assert "1 node " in again
-    assert "Not possible for 1 resource: quarantine does not lead on from quarantined" in again
+    assert "Not possible for 1 resource: quarantine is not allowed from quarantined" in again
     running.operator.do("release-from-quarantine", name=f"nodes/{SECOND}")
 
 

@@ -100,7 +100,7 @@ async def test_all_nodes_that_match_are_moved_and_those_that_refuse_are_listed(
     controller.on(node_pb2.TransitionNodeRequest, moved("QUARANTINED"), refused)
     ran = await ctl(*asked, "-o", "json")
     assert (ran.exit_code, json.loads(ran.out)["domains"]) == (ExitCode.FAILED, {"a1": 2})
-    assert list(json.loads(ran.out)["refused"]) == ["n2"]
+    assert list(json.loads(ran.out)["rejected"]) == ["n2"]
     first, second = controller.requests(node_pb2.TransitionNodeRequest)
     assert (first.name, second.name) == ("nodes/n1", "nodes/n2")
     assert first.request_id != second.request_id
@@ -111,7 +111,7 @@ async def test_a_refusal_shows_the_legal_transitions(
 ) -> None:
     refused = Fail(
         grpc.StatusCode.FAILED_PRECONDITION,
-        "ACTIVATE does not lead on from PROVISIONING",
+        "ACTIVATE is not allowed from PROVISIONING",
         "FAILED_PRECONDITION",
         {"state": "PROVISIONING", "legal": "ENROLL, REPLACE_HARDWARE"},
     )

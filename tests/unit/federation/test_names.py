@@ -9,7 +9,7 @@ import pytest
 from controller.features.attention.checks.names import check_clash
 from controller.features.rollouts.rollout import rollout_of
 from controller.features.rollouts.run import surroundings_of
-from controller.fleet.facts import Home, home_of
+from controller.fleet.facts import Home, find_node_home
 from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
@@ -265,7 +265,7 @@ def test_neither_an_earlier_timestamp_nor_a_higher_epoch_takes_a_node(
     place(b)
     sync(b, root)
     sync(a, root)
-    assert home_of(root.state, NODE) == Home("b", 1)
+    assert find_node_home(root.state, NODE) == Home("b", 1)
     root.submit(lambda p: record_collisions(p, NODE))
     assert domains_with_collision(root.state, NODE) == ("a",)
     assert not pending_collisions(root.state, NODE)
@@ -283,7 +283,7 @@ def test_the_loser_does_not_get_the_id_while_the_owner_is_out_of_sight(
     move(b, "b", "staging")
     sync(a, root)
     sync(b, root)
-    assert home_of(root.state, NODE) is None
+    assert find_node_home(root.state, NODE) is None
 
 
 def test_a_level_above_follows_the_nearest_common_ancestor(
@@ -296,11 +296,11 @@ def test_a_level_above_follows_the_nearest_common_ancestor(
         sync(zone, b)
     for run in (*own_runs(second), *own_runs(first)):
         root.receive(b.name, run)
-    assert home_of(root.state, NODE) == Home("z2", 1)
+    assert find_node_home(root.state, NODE) == Home("z2", 1)
     assert not pending_collisions(root.state, NODE)
     b.submit(lambda p: record_collisions(p, NODE))
     sync(b, root)
-    assert home_of(root.state, NODE) == Home("z1", 1)
+    assert find_node_home(root.state, NODE) == Home("z1", 1)
 
 
 def test_moves_that_arrive_in_another_order_are_no_clash(
@@ -316,4 +316,4 @@ def test_moves_that_arrive_in_another_order_are_no_clash(
     move(root, "inner", "a")
     assert not pending_collisions(root.state, NODE)
     sync(b, root)
-    assert home_of(root.state, NODE) == Home("a", 3)
+    assert find_node_home(root.state, NODE) == Home("a", 3)

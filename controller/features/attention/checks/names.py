@@ -11,8 +11,8 @@ from controller.fleet.facts import (
     Facts,
     committed_state,
     exists,
+    find_node_home,
     get_authority_table,
-    home_of,
     is_retired,
 )
 from federation.events import aspects
@@ -68,7 +68,7 @@ def _of_node(
     facts: Facts, domain: str, subject: str, clash: facts_pb2.NameCollision
 ) -> Condition | None:
     """The item follows the node when it moves, and ends when it is deleted."""
-    home = home_of(facts, subject, lived_in=domain)
+    home = find_node_home(facts, subject, lived_in=domain)
     if home is None or not exists(facts, home.domain, subject):
         return None
     node = subject.partition("/")[2]

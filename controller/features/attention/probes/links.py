@@ -9,7 +9,7 @@ from typing import NamedTuple
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, rough_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from controller.fleet.facts import home_of
+from controller.fleet.facts import find_node_home
 from federation.sync.phases import SyncPhase
 from souverix.v1 import attention_pb2
 
@@ -151,7 +151,7 @@ def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
     """Yields the connected nodes with many waiting reports."""
     replica, now_s = context.replica, time.monotonic()
     for node, reports, in_sync_s in replica.connectivity.backlogs(context.limits.node_backlog):
-        home = home_of(replica.state, f"nodes/{node}")
+        home = find_node_home(replica.state, f"nodes/{node}")
         if home is not None:
             age_ms = int((now_s - in_sync_s) * 1000) if in_sync_s is not None else 0
             in_sync_ms = (context.now_ms - age_ms) // 1000 * 1000

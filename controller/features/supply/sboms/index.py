@@ -39,7 +39,7 @@ from controller.features.supply.sboms.sbom import (
     sbom_claim_in,
 )
 from controller.features.supply.sboms.store import Document, SbomStore
-from controller.fleet.facts import home_of, subject_domains
+from controller.fleet.facts import find_node_home, subject_domains
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import NodeChange
@@ -218,7 +218,7 @@ class LiveSboms:
         ):
             return "", None
         facts = StateScan(state)
-        home = home_of(facts, subject)
+        home = find_node_home(facts, subject)
         winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
         return (
             (home.domain, sbom_claim_in(winner.body()))

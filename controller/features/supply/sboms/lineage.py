@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from controller.features.supply.sboms.store import Document
-from controller.fleet.facts import Facts, exists, home_of, timestamp
+from controller.fleet.facts import Facts, exists, find_node_home, timestamp
 from controller.fleet.twin.component_views import (
     reported_version,
 )
@@ -78,7 +78,7 @@ class Lineage(Reconciler[str]):
         self, facts: Facts, subject: str, observed: Sequence[Observed]
     ) -> tuple[str, list[Observed]]:
         """Returns the node's domain, and the documents that this controller must write into its history there."""
-        home = home_of(facts, subject)
+        home = find_node_home(facts, subject)
         if home is None or not self.decides(home.domain) or not exists(facts, home.domain, subject):
             return "", []
         lineage = NODE_SBOM.read(facts, home.domain, subject) or facts_pb2.NodeSbom()

@@ -203,7 +203,7 @@ async def test_a_kernel_counts_only_while_its_release_is_verified(
     machine.boot(boot_events("vmlinuz-2"))
     entry = await machine.start(served)
     assert (entry.state, entry.reason) == (FAILED, "BOOT_RULE_BROKEN")
-    assert "EFI program 3 of 3 is of no verified release" in format_findings(entry)
+    assert "EFI program 3 of 3 does not belong to a verified release" in format_findings(entry)
     with pytest.raises(grpc.aio.AioRpcError, match=r"tpm\.kernel cannot be accepted"):
         await accept(served)
     await release(served, "vmlinuz-2", state=artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
@@ -235,9 +235,9 @@ async def test_no_appended_or_relabelled_event_fulfils_a_rule(
         ([*boot_events("other"), good], "EFI program 3 of 4"),
         ([*hidden, good], "EFI program 3 of 4"),
         ([*boot_events(), bad], "EFI program 4 of 4"),
-        ([each for each in boot_events() if each != good], "none of its EFI programs"),
+        ([each for each in boot_events() if each != good], "none of the booted EFI programs"),
         (boot_events(secure_boot=False), "secure boot is off"),
-        ([], "has not measured secure boot"),
+        ([], "did not measure the secure boot state"),
     ):
         machine.boot(events)
         assert expected in format_findings(await machine.attest())
@@ -249,8 +249,8 @@ async def test_each_fault_of_the_log_is_reported_and_ends_with_its_repair(
     await machine.start(served)
     log = machine.log.read_bytes()
     for content, expected in (
-        (log_of(boot_events("other")), "is not what the TPM has measured"),
-        (log[:-9], "is shortened"),
+        (log_of(boot_events("other")), "does not match the TPM's measurements"),
+        (log[:-9], "is truncated"),
         (b"", "is missing"),
         (bytes(MAX_BOOT_LOG_BYTES + 1), "is unreadable"),
     ):
@@ -259,7 +259,9 @@ async def test_each_fault_of_the_log_is_reported_and_ends_with_its_repair(
         assert (entry.state, entry.reason) == (FAILED, "BOOT_LOG_UNUSABLE")
         assert format_findings(entry).startswith(f"the boot log {expected}")
     machine.log.unlink()
-    assert f'is missing: the agent says "{machine.log}' in format_findings(await machine.attest())
+    assert f'is missing: the agent reported "{machine.log}' in format_findings(
+        await machine.attest()
+    )
     machine.log.mkdir()
     assert "is unreadable" in format_findings(await machine.attest())
     machine.log.rmdir()
@@ -298,7 +300,7 @@ async def test_an_inactive_bank_proves_no_boot(
 ) -> None:
     entry = await Machine(new_tpm(banks=["sha384"]), tmp_path).start(served)
     assert entry.state == FAILED
-    assert "activate the TPM's SHA-256 bank" in format_findings(entry)
+    assert "enable the TPM's SHA-256 bank" in format_findings(entry)
 
 
 async def test_other_pcrs_with_the_digest_of_a_good_boot_prove_nothing(
@@ -313,7 +315,7 @@ async def test_other_pcrs_with_the_digest_of_a_good_boot_prove_nothing(
         machine.swtpm.tpm.quote, machine.keys.attestation.wrapped, {"sha256": others}, digest
     )
     assert said.quote.attest[-32:] == pcr_digest
-    assert "covers other PCRs" in format_findings(machine.decision(said))
+    assert "must cover exactly PCRs 0 to 9" in format_findings(machine.decision(said))
 
 
 async def test_only_a_quote_by_the_bound_key_over_this_statement_counts(
@@ -347,7 +349,7 @@ async def test_a_node_without_a_tpm_fulfils_no_boot_rule(served: Controller) -> 
     await expect(served, rules=RULES)
     await attested(served)
     assert state_of(served) == FAILED
-    assert "in no TPM" in format_findings(recorded(served))
+    assert "not in a TPM" in format_findings(recorded(served))
 
 
 async def test_a_move_power_cuts_and_a_clear_are_no_failure(

@@ -101,7 +101,7 @@ async def test_a_cloned_tpm_does_not_end_its_finding_by_new_keys(site: Site) -> 
     twin = (await site.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     assert twin.trust.key_storage == KEY_STORAGE_UNPROVED_TPM
     await node.make_keys()
-    assert "counters have stepped back" in await node.enroll()
+    assert "counters went backwards" in await node.enroll()
     await node.approve()
     assert not await node.enroll()
 
@@ -116,7 +116,7 @@ async def test_the_manufacturer_of_a_lower_domain_vouches_for_no_node_outside_it
     await site.list(node, "n1", domain="hall")
     await site.trust(node, "hall")
     await site.demand_hardware()
-    assert "demands hardware keys" in await node.enroll(await site.zone.token(node="n1"))
+    assert "requires hardware keys" in await node.enroll(await site.zone.token(node="n1"))
 
 
 async def test_a_rotation_knows_the_enrollment_of_a_tpm_by_its_node(
@@ -153,4 +153,4 @@ async def test_with_closed_enrollment_a_list_creates_nodes_at_a_bounded_rate_and
         assert not await node.enroll()
         await node.make_keys()
         await refused(node.enroll(), "times in a row")
-        assert "on no list" in await other.enroll(await site.zone.token())
+        assert "is not listed" in await other.enroll(await site.zone.token())

@@ -112,7 +112,7 @@ async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) ->
     assert len(site.zone.audited("node.tpm_bound")) == 1
     await refused(machine.recover(new_tls_key()), "only for the same key")
     await site.list(machine, "n2", 0)
-    await refused(machine.enroll(), "a TPM belongs to one node")
+    await refused(machine.enroll(), "a TPM can belong to only one node")
 
     # The list of a domain has no say about a node outside it.
     await site.bound("above")
@@ -197,7 +197,9 @@ async def test_strangers_wait_within_bounds_and_take_no_name(
         claim.endorsement_keys[0].certificate = (
             (await genuine.claim()).endorsement_keys[0].certificate
         )
-        assert "as n2, because it is on no list" in await forger.enroll(claim=claim)
+        assert "as n2, because the endorsement key is not listed" in await forger.enroll(
+            claim=claim
+        )
     assert len(site.zone.audited("enrollment.requested")) == 1
     bare = await genuine.claim()
     bare.endorsement_keys[0].ClearField("certificate")
@@ -228,17 +230,17 @@ async def test_a_token_proves_no_hardware_and_a_demand_spares_enrolled_nodes(sit
     assert not await first.enroll(token)
     assert not await first.enroll(token)
     assert not site.binding().evidence
-    await refused(second.enroll(token), "the token was used")
+    await refused(second.enroll(token), "the token was already used")
 
     await site.demand_hardware()
     token = await site.zone.token()
-    await refused(site.zone.enroll(token, "n2", new_tls_key()), "demands hardware keys")
+    await refused(site.zone.enroll(token, "n2", new_tls_key()), "requires hardware keys")
     await refused(
         site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()), "demands"
     )
     second.own = site.by_hand(Kind.NODE, "n2")
     assert "requires hardware keys" in await second.link()
-    assert "demands hardware keys" in await second.enroll(token)
+    assert "requires hardware keys" in await second.enroll(token)
     await second.approve()
     assert not await second.enroll(token)
     assert site.binding("n2").evidence == tpm_pb2.TPM_EVIDENCE_APPROVED
@@ -250,7 +252,7 @@ async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: S
     node = await site.in_files()
     assert not await node.link()
     thief = await node.copy_disk()
-    assert "a copy of the node's disk" in await thief.enroll()
+    assert "a clone of the node's disk" in await thief.enroll()
     assert await node.enroll()
     await node.recover()
     await node.approve()
@@ -263,7 +265,7 @@ async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: S
         NOT_BOUND,
     )
     await thief.approve()  # It was asked for as a move, which it is no more.
-    assert "another TPM" in await thief.enroll()
+    assert "a different TPM" in await thief.enroll()
     assert not await node.link()
 
     await site.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="lost"))
@@ -274,9 +276,9 @@ async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: S
     for machine in (node, thief):
         await refused(machine.recover(), "was released")
     await site.list(node, "n1")
-    assert "has given this TPM up" in await node.enroll()
+    assert "was previously released from the node" in await node.enroll()
     spare = await site.machine("n1")
-    assert "former hardware" in await spare.enroll()
+    assert "previous hardware" in await spare.enroll()
     await site.list(spare, "n1")
     assert not await spare.enroll()
 
@@ -298,7 +300,7 @@ async def test_the_same_tpm_enrolls_again_by_itself_while_it_is_listed(site: Sit
     assert cases == ["new", "cleared", "reinstalled"]
     await site.list(node, "")
     await node.clear()
-    assert "on no list any more" in await node.enroll()
+    assert "is no longer listed" in await node.enroll()
 
 
 async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None:
@@ -306,7 +308,7 @@ async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None
     copy, repaired = await node.copy_disk(), await node.copy_disk()
     repaired.run = node.run
     for machine in (copy, repaired, copy):
-        assert "replaced, or the disk was copied" in await machine.enroll()
+        assert "replaced or the disk was cloned" in await machine.enroll()
     assert copy.items() == [kinds.TPM_REPLACED]
     await next_second()
     assert not await node.link()
@@ -326,7 +328,7 @@ async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None
     assert not await repaired.enroll()
     assert not await repaired.link()
     await site.list(repaired, "")
-    assert "has given this TPM up" in await node.enroll()
+    assert "was previously released from the node" in await node.enroll()
 
 
 async def test_an_early_approval_of_a_copy_does_not_lock_the_node_out(site: Site) -> None:
@@ -359,7 +361,7 @@ async def test_a_revoked_node_comes_back_only_with_a_new_token(site: Site) -> No
     assert not await node.enroll(await site.zone.token(node="n1"))
     assert not await node.link()
 
-    await site.transit("BEGIN_EMERGENCY_DECOMMISSION")
+    await site.transit("START_EMERGENCY_DECOMMISSION")
     await refused(node.enroll(), "out of service")
     await site.transit("RETIRE")
     await refused(node.enroll(), "out of service")
@@ -398,7 +400,7 @@ async def test_a_copy_of_an_earlier_disk_does_not_confirm_a_wipe(site: Site) -> 
     copied = node.own
     await site.list(node, "n1")
     assert not await node.enroll()
-    await site.transit("BEGIN_EMERGENCY_DECOMMISSION")
+    await site.transit("START_EMERGENCY_DECOMMISSION")
 
     async def confirm(own: Credentials) -> None:
         leaf, calls = to_der(own.leaf), site.zone.join

@@ -61,7 +61,7 @@ async def test_a_used_token_is_repeated_until_it_is_revoked(replicas: Replicas) 
         revoke = enrollment_pb2.RevokeJoinTokenRequest(name=token.token.name)
         await replicas.stubs["r1"].RevokeJoinToken(revoke)
         for replies in (repeated, join(replicas, request)):
-            with pytest.raises(EnrollmentRejected, match="taken back"):
+            with pytest.raises(EnrollmentRejected, match="has been revoked"):
                 await drained(replies)
 
 

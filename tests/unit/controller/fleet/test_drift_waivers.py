@@ -124,7 +124,7 @@ def test_a_waiver_replaces_the_one_of_its_field_and_expired_ones_go() -> None:
 
 def test_waivers_of_a_node_are_bounded() -> None:
     held = holding(*(waiver(f"components.app.configuration.f{n}") for n in range(MAX_WAIVERS)))
-    with pytest.raises(WrongState, match="revoke one"):
+    with pytest.raises(WrongState, match="revoke a waiver"):
         with_waiver(held, waiver("components.app.target_version"), {}, NOW_MS)
     assert (
         len(with_waiver(held, waiver("components.app.configuration.f1"), {}, NOW_MS).waivers)

@@ -119,7 +119,7 @@ async def test_an_authority_is_revoked_where_it_was_issued_and_the_root_nowhere(
         controller.stub.RevokeCertificate(revoking(certificate=root, domain=ROOT), **ADMIN)
     )
     assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "it is replaced, not revoked" in text
+    assert "rotate the root CA instead" in text
 
 
 async def test_of_an_identity_the_latest_time_counts(controller: Controller) -> None:
@@ -292,7 +292,7 @@ async def test_a_node_that_leaves_service_has_its_certificates_revoked_first(
     await revoke(controller, old)
     for transition in ("ENROLL", "ACTIVATE"):
         await move(transition)
-    await move("BEGIN_DECOMMISSION", reason="end of life")
+    await move("START_DECOMMISSION", reason="end of life")
     with pytest.raises(grpc.aio.AioRpcError, match=f"souverixctl pki revoke {principal}"):
         await move("CONFIRM_DECOMMISSION_STEP", **confirm)
     await revoke(controller, revoking(domain=ROOT, identity=identity))

@@ -349,7 +349,9 @@ def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None
 def test_a_failed_configuration_is_not_blamed_on_the_version_that_runs(node: Node) -> None:
     update = {"version": "1.0", "previous_version": "1.0", "state": "UPDATE_STATE_STUCK"}
     node.report(components=[{"name": "web", "version": "1.0", "updates": [update]}])
-    assert "did not work with the desired configuration" in node.only(UPDATE_FAILED).message
+    assert (
+        "failed after the update to the desired configuration" in node.only(UPDATE_FAILED).message
+    )
 
 
 def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
@@ -366,10 +368,10 @@ def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
     node.desire("2.0.1")
     (found,) = report("ROLLED_BACK")
     assert (found.severity, found.since_ms) == (Severity.MEDIUM, START_MS)
-    assert found.message.startswith("gateway did not work with version 2.0.1")
+    assert found.message.startswith("gateway failed after the update to version 2.0.1")
     assert found.message.endswith("port 5060 is closed")
     assert found.next_step == "souverixctl describe node n1"
-    assert "does not keep version 2.0.1" in report("UNDONE")[0].message
+    assert "had its update to version 2.0.1 undone" in report("UNDONE")[0].message
     node.desire("2.0.0")
     assert report("UNDONE") == [], "what is in force is what is desired again"
     node.limit_certificate_end()

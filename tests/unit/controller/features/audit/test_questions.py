@@ -219,7 +219,7 @@ def test_secrets_are_hidden_and_a_long_value_is_cut_around_its_change() -> None:
     secret, listed, (_, old, new) = changes_between("p", spec(1), spec(2))
     assert secret == ('p.components.app.configuration."a.b"', '"(hidden)"', '"(hidden)"')
     assert listed[2] == '[{"p": "(hidden)"}]'
-    assert old == f"(960 characters cut)...{'x' * 40}1{'y' * 159}...(841 characters cut)"
+    assert old == f"(960 characters omitted)...{'x' * 40}1{'y' * 159}...(841 characters omitted)"
     assert "x2y" in new
 
 

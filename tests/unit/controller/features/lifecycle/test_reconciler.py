@@ -88,7 +88,7 @@ async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
         await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
     last = controller.replica.histories.of("nodes/n1", LIFECYCLE)[-1]
     assert last.principal == last.body().decided_by == "controller:global-control"
-    assert last.body().reason == "its agent reports: health OK"
+    assert last.body().reason == "agent reported health OK"
 
 
 async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Controller) -> None:

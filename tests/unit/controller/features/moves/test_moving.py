@@ -13,7 +13,7 @@ from controller.features.moves import switch
 from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.facts import exists, home_of
+from controller.fleet.facts import exists, find_node_home
 from controller.fleet.rollouts.runs import Run
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
@@ -66,7 +66,7 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
     assert successor.state.authority.path_of("a") is None
     assert all(exists(successor.state, "zone-b", f"policies/{each}") for each in acknowledged)
     for place in (root, tree["b"], successor):
-        home = home_of(place.state, "nodes/n1")
+        home = find_node_home(place.state, "nodes/n1")
         assert home is not None
         assert (home.domain, home.disputed) == ("zone-b", False)
     await until(lambda: successor.replica.is_leader, "the successor's leader")

@@ -213,7 +213,7 @@ async def test_a_waiver_that_is_not_there_cannot_be_revoked(drifting: Controller
     )
     code, _, text = await refusal(drifting.stub.RevokeDriftWaiver(request))
     assert code == grpc.StatusCode.NOT_FOUND
-    assert "waived are: none" in text
+    assert "waived fields: none" in text
 
 
 async def test_a_waiver_moves_with_its_node(drifting: Controller) -> None:

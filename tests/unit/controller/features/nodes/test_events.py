@@ -108,7 +108,7 @@ async def test_recover_accepts_one_failure_for_good_and_not_the_next(active: Con
     await report(active, state(app="9:ROLLED_BACK"))
     why = await active.stub.ExplainNode(node_pb2.ExplainNodeRequest(name=NODE, field="phase"))
     assert why.chain[0].note == "update of app: ROLLED_BACK"
-    for word in ("RECOVER", "BEGIN_UPDATE", "COMPLETE_UPDATE"):
+    for word in ("RECOVER", "START_UPDATE", "COMPLETE_UPDATE"):
         await transit(active, word)
     assert await phase(active) == "ACTIVE"
     await report(active, state(app="1:FAILED 9:ROLLED_BACK"))  # Its clock was set back.
@@ -119,7 +119,7 @@ async def test_recover_accepts_one_failure_for_good_and_not_the_next(active: Con
     ("word", "details", "expected"),
     [
         ("QUARANTINE", {"exit_condition": "never"}, "QUARANTINED"),
-        ("BEGIN_DECOMMISSION", {}, "DECOMMISSIONING"),
+        ("START_DECOMMISSION", {}, "DECOMMISSIONING"),
     ],
 )
 async def test_an_update_neither_hinders_nor_hides_a_decision(
@@ -160,7 +160,7 @@ async def test_the_last_good_state_is_the_last_report_or_what_it_carries(
     good = (await twin(active)).last_known_good
     assert (good.components[0].version, good.caveat) == (
         "1.0",
-        "not all of its software is verified",
+        "some of the software is not verified",
     )
     await report(active, state("2.0", app="2:SUCCEEDED 1:STUCK"))
     good = (await twin(active)).last_known_good
@@ -206,7 +206,7 @@ async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(
     assert await states(active, "DRIFT") == "IN_SPEC"
     for domain, result in (("global", "FAILED"), ("a1", "STUCK")):
         events = (await listed(active, "UPDATE", domain=domain)).events
-        assert [each.state for each in events] == [result, "BEGAN"]
+        assert [each.state for each in events] == [result, "STARTED"]
         request = node_pb2.GetNodeRequest(name=NODE, as_of_time=events[0].receive_time)
         assert result in (await active.stub.GetNode(request)).node.lifecycle.reason
 

@@ -147,10 +147,10 @@ async def test_update_changes_what_the_mask_names(root: Controller) -> None:
 @pytest.mark.parametrize(
     ("path", "problem"),
     [
-        ("nope", "'nope', which is not a field; the fields of the message are: name, id,"),
-        ("spec.nope", "'spec.nope', which is not a field; the fields of spec are: kind,"),
-        ("spec.tags.x", "'spec.tags.x', which is not a field; the fields of tags are: none"),
-        ("domain", "'domain', which cannot be changed"),
+        ("nope", "unknown field 'nope'; the fields of the message are: name, id,"),
+        ("spec.nope", "unknown field 'spec.nope'; the fields of spec are: kind,"),
+        ("spec.tags.x", "unknown field 'spec.tags.x'; the fields of tags are: none"),
+        ("domain", "'domain' cannot be changed"),
         ("desired_state.target_version", "which is read-only"),
     ],
 )

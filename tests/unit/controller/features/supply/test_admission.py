@@ -100,9 +100,9 @@ async def test_closed_gate_admits_verified_versions_only(
         assert not effective.held_back
     for call, words in (
         (desire(root, "n1", "1.4.8"), "UNSIGNED"),
-        (desire(root, "n1", "9.9"), "no artifact stands for"),
-        (create_node(root, "n2", "9.9"), "no artifact stands for"),
-        (create_node(root, "n2", "1.4.7", "souverix-coeur"), "no artifact stands for"),
+        (desire(root, "n1", "9.9"), "no artifact is registered for"),
+        (create_node(root, "n2", "9.9"), "no artifact is registered for"),
+        (create_node(root, "n2", "1.4.7", "souverix-coeur"), "no artifact is registered for"),
     ):
         code, info, message = await refusal(call)
         assert (code, info.reason) == (
@@ -125,7 +125,7 @@ async def test_closed_gate_admits_verified_versions_only(
         items=[{"node": {"name": "nodes/n1", "desired_state": wanting("9.9")}}]
     )
     statuses = (await root.stub.BatchUpdateNodes(batch)).results
-    assert "no artifact stands for" in statuses[0].status.message
+    assert "no artifact is registered for" in statuses[0].status.message
 
 
 UNSIGNED = "sha256:" + "6" * 64
@@ -182,7 +182,7 @@ async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
     await create(root, spec(enveloped(builder, provenance())))
     await create_node(root, "n1")
     _, _, message = await refusal(command(root, target_version="1.4.7", payload_digest=UNSIGNED))
-    assert "a release with another content" in message
+    assert "payload_digest does not match the release" in message
     await command(root, target_version="6.6", payload_digest=UNSIGNED)
 
 
@@ -232,7 +232,7 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
     await verify_controller(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     effective = await effective_of(root, "n1")
     assert effective.desired_state.components[REMPART].target_version == ""
-    assert "judged anew" in effective.held_back[1].reason or "UNVERIFIABLE" in (
+    assert "must be verified again" in effective.held_back[1].reason or "UNVERIFIABLE" in (
         effective.held_back[1].reason
     )
 
@@ -265,7 +265,10 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
         )
         request.desired_state.CopyFrom(wanting("1.4.7"))
         _, info, message = await refusal(zone.stub.CreateNode(request))
-        assert (info.reason, "not judged" in message) == ("VERSION_NOT_VERIFIED", True)
+        assert (info.reason, "has not been verified yet" in message) == (
+            "VERSION_NOT_VERIFIED",
+            True,
+        )
 
         verdict = artifact_pb2.ArtifactVerdict(
             state=VERIFIED,
@@ -285,7 +288,7 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
         )
         node = (await zone.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
         assert (
-            "is not VERIFIED by the policy of edge-a1"
+            "is not VERIFIED under the supply policy of edge-a1"
             in node.effective_desired_state.held_back[0].reason
         )
 

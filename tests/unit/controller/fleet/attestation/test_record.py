@@ -191,7 +191,7 @@ def release(**fields: Any) -> TransitionRequest:
 def test_release_needs_a_verification_since_or_an_override() -> None:
     held = quarantined()
     for too_early_ms in (None, NOW_MS, NOW_MS + 1):
-        with pytest.raises(WrongState, match="not verified since"):
+        with pytest.raises(WrongState, match="has not been verified since"):
             apply_transition(held, release(verified_ms=too_early_ms), NOW_MS + 9)
     freed = apply_transition(held, release(verified_ms=NOW_MS + 2), NOW_MS + 9)
     assert (freed.phase, freed.requires_attestation) == (LifecycleStage.ACTIVE.phase, False)

@@ -88,16 +88,16 @@ def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
     own = node_pb2.Constraints(maintenance_window="03:00-05:00", min_battery_pct=50)
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(constraints=own), link_state=LIVE)
     closed = (
-        f"domains/{ROOT} allows changes only at Sun 02:00-04:00",
-        "nodes/n1 allows changes only at 03:00-05:00",
+        f"domains/{ROOT} allows changes only during Sun 02:00-04:00",
+        "nodes/n1 allows changes only during 03:00-05:00",
     )
     assert judged(root, "01T00:00") == ChangeVerdict(closed, ms("01T03:00"))
     assert judged(root, "01T03:00") == ChangeVerdict((), ms("01T03:50"))
-    late = ("an update takes 10 minutes, and could not end in time",)
+    late = ("an update takes about 10 minutes and would not finish within the allowed period",)
     assert judged(root, "01T03:55") == ChangeVerdict(late, ms("08T03:00"))
     low = node_pb2.ActualState(runtime=node_pb2.RuntimeState(battery_pct=20))
     write(root, "nodes/n1", actual_state=low, link_state=connectivity_pb2.LinkState())
-    unmet = ("its battery has 20 %, and a change needs 50 %", "it is not LIVE")
+    unmet = ("the battery is at 20%, but a change requires 50%", "the node is not LIVE")
     assert judged(root, "01T03:00") == ChangeVerdict(unmet, None)
 
 

@@ -85,8 +85,8 @@ def test_every_move_is_one_of_the_table() -> None:
 
 def test_reasons_tell_the_evidence() -> None:
     enroll, activate = immediate_transitions(known(LifecycleStage.PROVISIONING), Automation())
-    assert enroll.reason == "its agent was admitted: LIVE, first_contact"
-    assert activate.reason == "its agent reports: health OK, app 1.2.3"
+    assert enroll.reason == "agent admitted: LIVE, first_contact"
+    assert activate.reason == "agent reported health OK, app 1.2.3"
     towards = pending_transition(
         known(LifecycleStage.ACTIVE, health=FAILED), Automation(degrade_after_s=5)
     )

@@ -49,7 +49,7 @@ def test_the_reason_and_the_exit_condition_name_the_breach() -> None:
     drifting = quarantine_for_breach(known(LifecycleStage.ACTIVE), RULES, Breach.DRIFT_TOO_HIGH, 25)
     assert drifting is not None
     assert drifting.reason == "drift score 20 or more for 3600 s, now 25"
-    assert drifting.exit_condition == "its drift score is below 20"
+    assert drifting.exit_condition == "the node's drift score is below 20"
 
 
 def test_facts_that_no_longer_show_the_breach_lead_nowhere() -> None:

@@ -47,11 +47,11 @@ def test_an_illegal_transition_names_the_legal_ones() -> None:
     assert refused.value.metadata["legal"].split(", ") == [
         "ENROLL",
         "QUARANTINE",
-        "BEGIN_DECOMMISSION",
-        "BEGIN_EMERGENCY_DECOMMISSION",
+        "START_DECOMMISSION",
+        "START_EMERGENCY_DECOMMISSION",
         "REPLACE_HARDWARE",
     ]
-    with pytest.raises(WrongState, match="legal there: CONFIRM_DECOMMISSION_STEP"):
+    with pytest.raises(WrongState, match="allowed transitions: CONFIRM_DECOMMISSION_STEP"):
         apply_transition(at(LifecycleStage.RETIRED), TransitionRequest(T.ACTIVATE), NOW_MS)
 
 
@@ -61,7 +61,7 @@ def test_an_illegal_transition_names_the_legal_ones() -> None:
         (TransitionRequest(T.QUARANTINE, exit_condition="x"), "reason"),
         (TransitionRequest(T.QUARANTINE, "why"), "exit_condition"),
         (TransitionRequest(T.RELEASE_FROM_QUARANTINE), "reason"),
-        (TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION), "reason"),
+        (TransitionRequest(T.START_EMERGENCY_DECOMMISSION), "reason"),
         (TransitionRequest(T.ENTER_MAINTENANCE), "expire_time"),
         (TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS), "expire_time"),
         (
@@ -82,7 +82,7 @@ def test_what_a_transition_must_bring_is_named(asked: TransitionRequest, field: 
 
 def test_a_graceful_decommissioning_goes_through_its_checklist() -> None:
     state = apply_transition(
-        at(LifecycleStage.ACTIVE), TransitionRequest(T.BEGIN_DECOMMISSION, "old"), NOW_MS
+        at(LifecycleStage.ACTIVE), TransitionRequest(T.START_DECOMMISSION, "old"), NOW_MS
     )
     for number, step in enumerate(CHECKLIST):
         with pytest.raises(WrongState) as early:
@@ -103,7 +103,7 @@ def test_a_graceful_decommissioning_goes_through_its_checklist() -> None:
 def test_an_emergency_needs_no_checklist() -> None:
     state = apply_transition(
         at(LifecycleStage.ACTIVE),
-        TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"),
+        TransitionRequest(T.START_EMERGENCY_DECOMMISSION, "stolen"),
         NOW_MS,
     )
     assert (
@@ -119,7 +119,7 @@ def test_after_an_emergency_the_wipe_stays_open_until_it_is_confirmed() -> None:
     moved = TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=CHECKLIST[0])
     state = apply_transition(
         at(LifecycleStage.ACTIVE),
-        TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"),
+        TransitionRequest(T.START_EMERGENCY_DECOMMISSION, "stolen"),
         NOW_MS,
     )
     with pytest.raises(WrongState, match="only DECOMMISSION_STEP_WIPED"):
@@ -131,7 +131,7 @@ def test_after_an_emergency_the_wipe_stays_open_until_it_is_confirmed() -> None:
         assert (after.phase, after.wipe_not_confirmed) == (each.phase, False)
         with pytest.raises(WrongState, match="once"):
             apply_transition(after, wiped, NOW_MS)
-    with pytest.raises(WrongState, match="in an emergency"):
+    with pytest.raises(WrongState, match="only be confirmed after an emergency"):
         apply_transition(at(LifecycleStage.DECOMMISSIONING_GRACEFUL), wiped, NOW_MS)
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.facts import home_of, timestamp
+from controller.fleet.facts import find_node_home, timestamp
 from controller.fleet.twin.connectivity import explain_unknown, reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node, node_etag
@@ -166,7 +166,7 @@ def test_node_is_out_of_sight_where_it_moved_away_from() -> None:
             zone.receive(root.name, run)
 
     assert find_node(zone.state, NODE) is None
-    home = home_of(zone.state, NODE)
+    home = find_node_home(zone.state, NODE)
     assert home is not None
     assert (home.domain, home.epoch) == ("edge-a2", 2)
 
@@ -190,10 +190,15 @@ def test_id_given_twice_while_cut_off_means_the_first_node_and_leaves_it_as_it_i
 @pytest.mark.parametrize(
     ("mode", "is_announced", "field", "why"),
     [
-        ("AUTONOMOUS", False, "return_eta", "has announced no return"),
+        ("AUTONOMOUS", False, "return_eta", "has not announced when it will reconnect"),
         ("AUTONOMOUS", True, "return_eta", "is overdue"),
-        ("EDGE_CACHED", True, "sync_debt.estimated_duration", "when it returns"),
-        ("REPLAYING", False, "sync_debt.estimated_duration", "only the leader of north"),
+        ("EDGE_CACHED", True, "sync_debt.estimated_duration", "until the node reconnects"),
+        (
+            "REPLAYING",
+            False,
+            "sync_debt.estimated_duration",
+            "only available from the leader of north",
+        ),
     ],
 )
 def test_an_estimate_that_cannot_be_made_says_why(

@@ -58,11 +58,11 @@ def test_dates_are_within_until_a_time() -> None:
 @pytest.mark.parametrize(
     ("fields", "told"),
     [
-        ({"value": ""}, "names no value"),
-        ({"value": "peers", "min": 1}, "names no value"),
-        ({}, "must be for a number"),
-        ({"min": 1, "allowed": ["on"]}, "must be for a number"),
-        ({"min": 2, "max": 1}, "allows nothing"),
+        ({"value": ""}, "has an invalid value name"),
+        ({"value": "peers", "min": 1}, "has an invalid value name"),
+        ({}, "must be exactly one of these kinds"),
+        ({"min": 1, "allowed": ["on"]}, "must be exactly one of these kinds"),
+        ({"min": 2, "max": 1}, "has min greater than max"),
         ({"max": float("nan")}, "is not a number"),
         ({"max_age": -DAY}, "has a negative duration"),
     ],
