@@ -198,7 +198,7 @@ def test_an_audit_export_is_verified_offline(
         if stream["lane"] == "audit" and stream["provedSequence"] > 0
     }
     assert proved == {"global", "island"}
-    assert {stream["status"] for stream in streams} == {"PROVED"}
+    assert {stream["status"] for stream in streams} == {"VERIFIED"}
     assert f"exported by {root.id}" in fleet.ctl(*verify, "--file", export).out
 
     other_root = fleet.ctl("audit", "verify", "--root-key", "ab" * 32, "--file", export, code=8)

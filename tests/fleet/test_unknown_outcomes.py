@@ -71,7 +71,7 @@ def test_a_bulk_change_separates_unknown_outcomes_from_rejections(fleet: Fleet) 
             code=ExitCode.FAILED,
         )
 
-    assert (output.json["refused"], output.json["outcomeUnknown"]) == ({}, ["edge-1"])
+    assert (output.json["rejected"], output.json["outcomeUnknown"]) == ({}, ["edge-1"])
 
 
 def test_the_console_reports_an_unknown_outcome_and_repeating_the_form_writes_once(

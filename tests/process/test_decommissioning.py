@@ -68,7 +68,7 @@ def revocations(ctl: Ctl) -> list[str]:
 def test_an_interrupted_export_is_repeated(federation: LocalFederation, tmp_path: Path) -> None:
     ctl, agent = Ctl.at(federation, ROOT), start_agent(federation)
     ctl("wait", "node", "edge-1", "--for", "phase=ACTIVE")
-    ctl("set", "lifecycle", "edge-1", "begin-decommission", "--reason", "end of life")
+    ctl("set", "lifecycle", "edge-1", "start-decommission", "--reason", "end of life")
     calls = tmp_path / "agent-edge-1/decommissioning/calls"
     wait_until(lambda: calls.exists() and "export-data" in calls.read_text(), "the first export")
 
@@ -102,7 +102,7 @@ def test_an_interrupted_wipe_is_completed(federation: LocalFederation, tmp_path:
             in ctl("get", "node", "edge-1", "-o", "json").json["node"]["lifecycle"]
         )
 
-    ctl("set", "lifecycle", "edge-1", "begin-emergency-decommission", "--reason", "stolen")
+    ctl("set", "lifecycle", "edge-1", "start-emergency-decommission", "--reason", "stolen")
     assert revocations(ctl) == ["identity-node-edge-1"]
     wait_until((tmp_path / "hook.wiping").exists, "the first wipe")
     assert not (tls / "identity.pem").exists()

@@ -374,7 +374,7 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> N
 
     @eventually
     def _() -> None:
-        assert states("update") == ["BEGAN", "SUCCEEDED", "BEGAN", "ROLLED_BACK"]
+        assert states("update") == ["STARTED", "SUCCEEDED", "STARTED", "ROLLED_BACK"]
         assert states("phase")[-4:] == ["ACTIVE", "UPDATING", "DEGRADED", "ACTIVE"]
 
 

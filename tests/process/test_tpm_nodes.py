@@ -374,7 +374,7 @@ def test_the_tpm_signs_the_confirmation_of_a_wipe(
     machine.join_listed(new_tpm())
     machine.link()
     name = f"nodes/{machine.name}"
-    transition = lifecycle_pb2.LIFECYCLE_TRANSITION_BEGIN_EMERGENCY_DECOMMISSION
+    transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
     with Clients(federation.address(ZONE), federation.client_tls(ZONE)) as clients:
         request = node_pb2.TransitionNodeRequest(name=name, transition=transition, reason="stolen")
         clients.stub.TransitionNode(request, timeout=DEADLINE_S)

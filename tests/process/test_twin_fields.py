@@ -306,7 +306,7 @@ def leave(life: Life) -> None:
         "enter-maintenance --duration 1h",
         "replace-hardware --hardware-serial SN-4712 --override-attestation",
         "quarantine --exit-condition checked",
-        "begin-emergency-decommission",
+        "start-emergency-decommission",
     ):
         life.ctl(f"set lifecycle {NODE} {transition} --reason test")
         life.shows("Node.lifecycle")

@@ -31,7 +31,7 @@ RESERVED_SHARE = 1 / 8
 class EventType(enum.StrEnum):
     """What happened to an item: the type of a message."""
 
-    BEGAN = "attention.began"
+    BEGAN = "attention.started"
     ESCALATED = "attention.escalated"
     ENDED = "attention.ended"
 

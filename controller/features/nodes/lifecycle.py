@@ -72,7 +72,7 @@ class NodeLifecycle(ServicePart):
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
             context.write(domain, subject, LIFECYCLE, new_state)
-            if transition is LifecycleTrigger.BEGIN_EMERGENCY_DECOMMISSION:
+            if transition is LifecycleTrigger.START_EMERGENCY_DECOMMISSION:
                 self._revoke(context, domain, subject, request.reason)
             if request.HasField("hardware"):
                 spec.hardware.CopyFrom(request.hardware)

@@ -184,7 +184,7 @@ def _updates(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
     )
     for name in sorted({*before, *after}):
         for update, state, time in _update_steps(before.get(name, []), after.get(name, [])):
-            reason = f": {update.reason}" if update.reason and state != "BEGAN" else ""
+            reason = f": {update.reason}" if update.reason and state != "STARTED" else ""
             text = format_update(name, update) + reason
             yield TimelineEvent(component=name, state=state, text=text, event_time=time)
 
@@ -204,7 +204,7 @@ def _update_steps(
         if update.state not in OPEN_UPDATE_STATES:
             yield update, enum_field_name(update, "state"), update.update_time
         if all(each.start_time != update.start_time for each in begun):
-            yield update, "BEGAN", update.start_time
+            yield update, "STARTED", update.start_time
     for update in begun:
         if update.start_time not in starts:
             yield update, "NO_LONGER_REPORTED", None

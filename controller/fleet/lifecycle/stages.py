@@ -45,7 +45,7 @@ class LifecycleTrigger(enum.IntEnum):
 
     ENROLL = 1
     ACTIVATE = 2
-    BEGIN_UPDATE = 3
+    START_UPDATE = 3
     COMPLETE_UPDATE = 4
     FAIL_UPDATE = 5
     ENTER_MAINTENANCE = 6
@@ -55,8 +55,8 @@ class LifecycleTrigger(enum.IntEnum):
     RECOVER = 10
     QUARANTINE = 11
     RELEASE_FROM_QUARANTINE = 12
-    BEGIN_DECOMMISSION = 13
-    BEGIN_EMERGENCY_DECOMMISSION = 14
+    START_DECOMMISSION = 13
+    START_EMERGENCY_DECOMMISSION = 14
     CONFIRM_DECOMMISSION_STEP = 15
     RETIRE = 16
     REPLACE_HARDWARE = 17
@@ -76,7 +76,7 @@ COMMAND_ONLY_STAGES: Final = frozenset({*ISOLATED, *MAINTENANCE, _S.DECOMMISSION
 TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
     (_S.PROVISIONING, _T.ENROLL): Transition(_S.ENROLLED, "enrollment is complete"),
     (_S.ENROLLED, _T.ACTIVATE): Transition(_S.ACTIVE, "the node enters service"),
-    (_S.ACTIVE, _T.BEGIN_UPDATE): Transition(_S.UPDATE, "an update is initiated"),
+    (_S.ACTIVE, _T.START_UPDATE): Transition(_S.UPDATE, "an update is initiated"),
     (_S.UPDATE, _T.COMPLETE_UPDATE): Transition(_S.ACTIVE, "the update is complete"),
     (_S.UPDATE, _T.FAIL_UPDATE): Transition(
         _S.DEGRADED, "the update failed, but the node is still serving"
@@ -109,7 +109,7 @@ TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
         _S.ACTIVE, "the remediation is complete"
     ),
     **{
-        (stage, _T.BEGIN_DECOMMISSION): Transition(
+        (stage, _T.START_DECOMMISSION): Transition(
             _S.DECOMMISSIONING_GRACEFUL, "the node is gracefully removed from service"
         )
         for stage in (
@@ -122,7 +122,7 @@ TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
         )
     },
     **{
-        (stage, _T.BEGIN_EMERGENCY_DECOMMISSION): Transition(
+        (stage, _T.START_EMERGENCY_DECOMMISSION): Transition(
             _S.DECOMMISSIONING_EMERGENCY, "the node is isolated immediately and cleaned up later"
         )
         for stage in _S

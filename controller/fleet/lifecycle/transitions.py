@@ -30,8 +30,8 @@ MAX_MAINTENANCE_S = 90 * 24 * 3600
 
 #: Transitions that require a reason, because other operators rely on it to decide what to do next.
 NEEDS_REASON: Final = frozenset({
-    _T.QUARANTINE, _T.RELEASE_FROM_QUARANTINE, _T.BEGIN_DECOMMISSION,
-    _T.BEGIN_EMERGENCY_DECOMMISSION,
+    _T.QUARANTINE, _T.RELEASE_FROM_QUARANTINE, _T.START_DECOMMISSION,
+    _T.START_EMERGENCY_DECOMMISSION,
 })  # fmt: skip
 
 #: The extra request field that each transition requires. Unlisted transitions take none.

@@ -45,13 +45,13 @@ class ProofStatus(enum.Enum):
     """What is proved of a stream."""
 
     #: The whole stream is complete, and signed by keys that lead to the root.
-    PROVED = "PROVED"
+    VERIFIED = "VERIFIED"
     #: A controller above ended the stream, or discarded events. Later events have no effect anywhere.
     VOID_AT_END = "VOID_AT_END"
     #: The events are proved, but the entries of some writes were lost in a restore.
     INCOMPLETE = "INCOMPLETE"
     #: From some event on, it is unknown whether the signer was allowed to sign.
-    UNPROVED = "UNPROVED"
+    UNVERIFIED = "UNVERIFIED"
     #: The stream was changed, its beginning is missing, or somebody signed it who was not allowed to.
     BROKEN = "BROKEN"
 
@@ -61,7 +61,7 @@ class StreamReport:
     """What is proved of one stream, and up to which event."""
 
     stream: StreamId
-    status: ProofStatus = ProofStatus.PROVED
+    status: ProofStatus = ProofStatus.VERIFIED
     #: Number of proved events, counted from the first.
     proved: int = 0
     #: Number of events in the file.
@@ -73,7 +73,7 @@ class StreamReport:
 
     def stop(self, status: ProofStatus, reason: str, where: str) -> None:
         """Records the first problem. Later events are only counted."""
-        if self.status is ProofStatus.PROVED:
+        if self.status is ProofStatus.VERIFIED:
             self.status, self.reason, self.where = status, reason, where
 
 
@@ -91,7 +91,7 @@ class AuditReport:
     @property
     def first_fault(self) -> StreamReport | None:
         """The first broken or unproved stream, control lane before audit lane; None if there is none."""
-        bad = (ProofStatus.BROKEN, ProofStatus.UNPROVED)
+        bad = (ProofStatus.BROKEN, ProofStatus.UNVERIFIED)
         return next((each for each in self.streams if each.status in bad), None)
 
 
@@ -145,7 +145,7 @@ class _ChainChecker:
         report = self.reports.setdefault(stream, StreamReport(stream))
         report.events += len(run.events)
         report.seals += 1
-        if report.status is not ProofStatus.PROVED:
+        if report.status is not ProofStatus.VERIFIED:
             return None
         last, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
         where = f"events {run.first_sequence} to {run.seal.sequence}"
@@ -158,7 +158,7 @@ class _ChainChecker:
         elif extend_chain(chain_hash, run.events) != run.seal.chain_hash:
             report.stop(ProofStatus.BROKEN, "CHAIN_MISMATCH", where)
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
-        return chain_hash if report.status is ProofStatus.PROVED else None
+        return chain_hash if report.status is ProofStatus.VERIFIED else None
 
 
 def verify_audit(
@@ -259,7 +259,7 @@ def _report_control(state: FederationState, report: StreamReport) -> None:
     elif stream_state.quarantine_reason:
         report.stop(ProofStatus.BROKEN, stream_state.quarantine_reason, where)
     else:
-        report.stop(ProofStatus.UNPROVED, stream_state.waiting_reason, where)
+        report.stop(ProofStatus.UNVERIFIED, stream_state.waiting_reason, where)
 
 
 def _check_run(
@@ -300,7 +300,7 @@ def _check_run(
                 report.proved = last
             return
     report.stop(
-        ProofStatus.UNPROVED if reason in PENDING_REASONS else ProofStatus.BROKEN, reason, where
+        ProofStatus.UNVERIFIED if reason in PENDING_REASONS else ProofStatus.BROKEN, reason, where
     )
 
 

@@ -124,7 +124,7 @@ def test_a_good_export_is_proved_from_the_roots_key_to_each_event(tree: Tree) ->
     read: list[int] = []
     report = verify_audit(io.BytesIO(tree.export()), tree.root_key, read.append)
     assert report.first_fault is None
-    assert all(each.status is ProofStatus.PROVED for each in report.streams)
+    assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
     audits = {e.stream.domain: e.proved for e in report.streams if e.stream.lane is Lane.AUDIT}
     assert audits == {"global": 4, REGION: 4, ZONE: 4}
     assert sum(read) == 12
@@ -183,7 +183,7 @@ def test_every_root_of_the_chain_proves_an_export_and_no_other_does(tree: Tree) 
     for root in (first, second, third):
         report = verify_audit(io.BytesIO(data), root.public_key)
         assert report.first_fault is None
-        assert all(each.status is ProofStatus.PROVED for each in report.streams)
+        assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
     assert tree.refusal(data, Ed25519Signer.generate().public_key) is Reason.ROOT_UNKNOWN
 
 
@@ -328,10 +328,10 @@ def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
     ("forge", "status", "reason"),
     [
         (forged_entry, ProofStatus.BROKEN, "SEAL_INVALID"),
-        (entry_by_a_key_of_its_own, ProofStatus.UNPROVED, "KEY_UNKNOWN"),
+        (entry_by_a_key_of_its_own, ProofStatus.UNVERIFIED, "KEY_UNKNOWN"),
         (beginning_cut_off, ProofStatus.BROKEN, "GAP"),
         (carried_over, ProofStatus.BROKEN, "CHAIN_MISMATCH"),
-        (grants_left_out, ProofStatus.UNPROVED, "KEY_UNKNOWN"),
+        (grants_left_out, ProofStatus.UNVERIFIED, "KEY_UNKNOWN"),
     ],
 )
 def test_an_exporter_in_hostile_hands_can_withhold_and_not_forge(
@@ -345,7 +345,7 @@ def test_an_exporter_in_hostile_hands_can_withhold_and_not_forge(
     assert (found.status, found.reason, found.proved) == (status, reason, 0)
     assert report.first_fault is found
     others = [each for each in report.streams if each.stream.domain != ZONE]
-    assert all(each.status is ProofStatus.PROVED for each in others)
+    assert all(each.status is ProofStatus.VERIFIED for each in others)
 
 
 def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> bytes:

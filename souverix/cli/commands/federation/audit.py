@@ -108,10 +108,10 @@ VERDICT_COLUMNS: Columns = {
 }
 
 _PROOF_STATUS_LABELS = {
-    ProofStatus.PROVED: "intact",
+    ProofStatus.VERIFIED: "intact",
     ProofStatus.VOID_AT_END: "tail invalidated",
     ProofStatus.INCOMPLETE: "incomplete",
-    ProofStatus.UNPROVED: "unverified",
+    ProofStatus.UNVERIFIED: "unverified",
     ProofStatus.BROKEN: "corrupt",
 }
 

@@ -99,9 +99,9 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **option_values: A
     the command again.
 
     \b
-    TRANSITION: enroll, activate, begin-update, complete-update, fail-update, enter-maintenance,
+    TRANSITION: enroll, activate, start-update, complete-update, fail-update, enter-maintenance,
     enter-unscheduled-maintenance, leave-maintenance, degrade, recover, quarantine,
-    release-from-quarantine, begin-decommission, begin-emergency-decommission,
+    release-from-quarantine, start-decommission, start-emergency-decommission,
     confirm-decommission-step, retire, replace-hardware
 
     replace-hardware (which resets the pinned agent key and the TPM binding) and --override-attestation require the

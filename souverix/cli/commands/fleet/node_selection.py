@@ -71,7 +71,7 @@ def change_selected_nodes(
         output.document(
             {
                 "domains": dict(counts_by_domain),
-                "refused": rejections,
+                "rejected": rejections,
                 "outcomeUnknown": list(unknown_outcomes),
                 "dryRun": is_dry_run,
             }

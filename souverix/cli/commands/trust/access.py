@@ -192,7 +192,7 @@ def renew_certificate(session: Session) -> None:
 @group.command("can-i")
 @click.argument("method")
 @option("--domain DOMAIN", "Domain in which to check access. Default: the controller's own domain.")
-@option("--of KIND:NAME", "Check for another principal, such as user:bob.", "principal")
+@option("--principal KIND:NAME", "Check for another principal, such as user:bob.", "principal")
 def check_access(session: Session, **option_values: Any) -> None:
     """Check whether you may call an API method in a domain, without calling it.
 

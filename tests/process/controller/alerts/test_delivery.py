@@ -99,11 +99,11 @@ async def test_an_item_is_posted_when_it_begins_and_when_it_ends(
     await create(root, "n1")
     async with posting(root, hook):
         await link(root, "n1", DISCONNECTED)
-        await until(lambda: types(hook) == ["began"])
+        await until(lambda: types(hook) == ["started"])
         await link(root, "n1", LIVE)
-        await until(lambda: types(hook) == ["began", "ended"])
+        await until(lambda: types(hook) == ["started", "ended"])
     began, ended = hook.bodies
-    assert (began["type"], began["controller"]) == ("attention.began", "global-control")
+    assert (began["type"], began["controller"]) == ("attention.started", "global-control")
     assert began["data"]["resource"] == "nodes/n1"
     assert began["data"]["kind"] == "ATTENTION_KIND_NODE_DISCONNECTED"
     assert ended["data"] == began["data"]
@@ -116,12 +116,12 @@ async def test_the_next_leader_repeats_nothing_and_tells_what_ended_meanwhile(
     await link(root, "n1", DISCONNECTED)
     await link(root, "n2", DISCONNECTED)
     async with posting(root, hook):
-        await until(lambda: types(hook) == ["began", "began"])
+        await until(lambda: types(hook) == ["started", "started"])
     await link(root, "n1", LIVE)
     async with posting(root, hook):
-        await until(lambda: types(hook) == ["began", "began", "ended"])
+        await until(lambda: types(hook) == ["started", "started", "ended"])
         await link(root, "n2", LIVE)
-        await until(lambda: types(hook) == ["began", "began", "ended", "ended"])
+        await until(lambda: types(hook) == ["started", "started", "ended", "ended"])
 
 
 async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
@@ -138,7 +138,7 @@ async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
         hook.come_back()
     async with posting(root, hook) as webhook:
         hook.status = 200
-        await until(lambda: types(hook) == ["began"])
+        await until(lambda: types(hook) == ["started"])
         await until(lambda: webhook.waits_s() == 0)
     assert len({str(body) for body in hook.bodies}) == 1
 
@@ -157,7 +157,7 @@ async def test_a_refused_message_does_not_stop_others(
         await link(root, "n1", DISCONNECTED)
         await until(lambda: webhook.waits_s() > 0)
         await link(root, "n2", DISCONNECTED)
-        await until(lambda: types(hook) == ["began"])
+        await until(lambda: types(hook) == ["started"])
         monkeypatch.setattr(webhooks, "MAX_REFUSED_MS", 0)
         await until(lambda: webhook.waits_s() == 0)
 
@@ -169,7 +169,7 @@ async def test_items_that_do_not_matter_to_a_receiver_are_not_posted(
     async with posting(root, hook, min_severity="high", kinds=("node-disconnected",)):
         await link(root, "n1", connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
         await link(root, "n2", DISCONNECTED)
-        await until(lambda: types(hook) == ["began"])
+        await until(lambda: types(hook) == ["started"])
         await root.clock.advance(seconds=0.3)
     assert [body["data"]["resource"] for body in hook.bodies] == ["nodes/n2"]
 

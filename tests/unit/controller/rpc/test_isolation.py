@@ -212,7 +212,7 @@ async def test_events_are_listed_only_of_the_time_in_the_callers_domains(top: Co
 
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
     events = (await top.stub.ListEvents(named, **ADMIN)).events
-    assert [each.state for each in events if each.component] == ["SUCCEEDED", "BEGAN"]
+    assert [each.state for each in events if each.component] == ["SUCCEEDED", "STARTED"]
     shown = str(await top.stub.ListEvents(everything, **ALICE))
     assert "secret" not in shown
     assert THEIRS not in shown

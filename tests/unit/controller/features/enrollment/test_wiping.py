@@ -33,7 +33,7 @@ def certificate(zone: Enrolling, name: str, kind: Kind = Kind.NODE) -> Credentia
 
 
 async def begin_emergency(zone: Enrolling, node: str) -> None:
-    transition = lifecycle_pb2.LIFECYCLE_TRANSITION_BEGIN_EMERGENCY_DECOMMISSION
+    transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
     request = node_pb2.TransitionNodeRequest(
         name=f"nodes/{node}", transition=transition, reason="stolen"
     )

@@ -37,7 +37,7 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     monkeypatch.setattr(decommissioning, "POLL_INTERVAL_S", 0.3)
     async with root_served(tmp_path) as served:
         await submit(served, lambda p: create(p, "n1"))
-        await submit(served, lambda p: move(p, "n1", LifecycleTrigger.BEGIN_DECOMMISSION))
+        await submit(served, lambda p: move(p, "n1", LifecycleTrigger.START_DECOMMISSION))
         leader_task = DecommissionReconciler(served.replica)
         task = asyncio.create_task(leader_task.run(served.replica.journal()))
         yield served

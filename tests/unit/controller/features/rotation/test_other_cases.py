@@ -89,7 +89,7 @@ async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
 async def test_a_node_that_missed_a_rotation_is_told_to_wipe_itself(tree: Tree) -> None:
     own, _ = await tree.add_node(ZONE, "lost")
     await rotate(tree, ZONE)
-    transition = lifecycle_pb2.LIFECYCLE_TRANSITION_BEGIN_EMERGENCY_DECOMMISSION
+    transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
     request = node_pb2.TransitionNodeRequest(
         name="nodes/lost", transition=transition, reason="lost"
     )
