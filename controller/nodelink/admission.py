@@ -190,6 +190,6 @@ class AdmissionQueue:
         """Builds a BUSY rejection with a random retry delay, spread over the time needed to admit all offline nodes."""
         offline_count = max(self._links.timing.nodes - len(self._links), len(self._waiting) + 1)
         per_s = RECONNECTS_PER_S if rate is None else min(rate.per_s, RECONNECTS_PER_S)
-        retry_s = MIN_RETRY_S + random.random() * offline_count / per_s  # noqa: S311 it is no secret
+        retry_s = MIN_RETRY_S + random.random() * offline_count / per_s  # noqa: S311 jitter only
         message = f"too many nodes are reconnecting; node {node} can retry in {retry_s:.1f} s"
         return ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, retry_s)

@@ -147,7 +147,7 @@ def is_trust_chain_recorded(
     domain: str,
     node: str,
     certificate_owner: ClientIdentity,
-    held: InstalledTrust | None,
+    installed_trust: InstalledTrust | None,
 ) -> bool:
     """Returns whether the node's trust chain record is up to date.
 
@@ -159,7 +159,7 @@ def is_trust_chain_recorded(
         and chain.fingerprint == certificate_owner.fingerprint
         and chain.issuer_domain == certificate_owner.domain
         and chain.issuer_key == certificate_owner.issuer_key
-        and (chain.held if chain.HasField("held") else None) == held
+        and (chain.held if chain.HasField("held") else None) == installed_trust
     )
 
 
@@ -169,7 +169,7 @@ def draft_trust_chain(
     node: str,
     certificate_owner: ClientIdentity,
     certificates: Sequence[x509.Certificate],
-    held: InstalledTrust | None = None,
+    installed_trust: InstalledTrust | None = None,
 ) -> None:
     """Records a node's certificate chain if it has changed. A new leaf certificate is recorded as a rotation.
 
@@ -181,7 +181,7 @@ def draft_trust_chain(
         certificates: The validated chain, leaf first.
         installed_trust: The root and intermediate CAs that the agent reported, if any.
     """
-    if is_trust_chain_recorded(proposal, domain, node, certificate_owner, held):
+    if is_trust_chain_recorded(proposal, domain, node, certificate_owner, installed_trust):
         return
     previous = TRUST_CHAIN.read(proposal, domain, f"nodes/{node}") or facts_pb2.TrustChain()
     is_same_leaf = previous.fingerprint == certificate_owner.fingerprint
@@ -191,7 +191,7 @@ def draft_trust_chain(
         fingerprint=certificate_owner.fingerprint,
         rotated_from=previous.rotated_from if is_same_leaf else previous.fingerprint,
         issuer_key=certificate_owner.issuer_key,
-        held=held,
+        held=installed_trust,
         issuer_domain=certificate_owner.domain,
         serial_number=f"{certificates[0].serial_number:x}",
         renewed_from=certificate_owner.renewed_from,

@@ -17,22 +17,20 @@ from functools import partial
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
+    Answered,
+    CancelSeen,
+    CommandSeen,
     Deliverer,
+    DelivererInput,
     Effect,
+    LinkClosed,
+    LinkOpened,
     RecordDelivery,
+    RecordedDelivery,
     SendCancel,
     SendCommand,
 )
 from controller.fleet.commands.delivery import Delivery, DeliveryTarget, Semantics
-from controller.fleet.commands.inputs import (
-    Answered,
-    CancelSeen,
-    CommandSeen,
-    DelivererInput,
-    LinkClosed,
-    LinkOpened,
-    RecordedDelivery,
-)
 from controller.fleet.commands.messages import (
     CommandForNodes,
     answer_from_result,

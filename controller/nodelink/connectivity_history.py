@@ -23,8 +23,8 @@ TRANSITIONS_PER_S = 1 / 30
 #: Number of token buckets at which idle buckets are evicted. The threshold grows to twice the number of active nodes.
 MAX_TRACKED_NODES = 20_000
 
-#: While at least this many changes are queued, RETURNING and REPLAYING are only recorded after `TRANSIENT_DELAY_S`. Most
-#: reconnects finish sooner, and so produce at most one event.
+#: While at least this many changes are queued, RETURNING and REPLAYING are only recorded after `TRANSIENT_DELAY_S`.
+#: Most reconnects finish sooner, and so produce at most one event.
 STORM_NODES = 10
 TRANSIENT_DELAY_S = 3.0
 

@@ -262,7 +262,7 @@ class Link:
     def end(
         self,
         reason: nodelink_pb2.LinkEnd,
-        why: str,
+        history_reason: str,
         message: str,
         evidence: str = "",
         *,
@@ -281,7 +281,7 @@ class Link:
         """
         if not self.is_open:
             return
-        self.end_reason = LinkCloseReason(why, evidence or message, is_transition)
+        self.end_reason = LinkCloseReason(history_reason, evidence or message, is_transition)
         self._outbox.clear()
         self._goodbye = self._fenced(build_goodbye(reason, message, retry_after_s))
         self._to_send.set()

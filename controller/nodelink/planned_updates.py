@@ -82,7 +82,7 @@ def _add_to_baseline(
 
 
 def _restrict_to_pinned(pinned: frozenset[str], update: Update) -> Update:
-    """Restricts an update's measurements to the pinned PCRs, in place, and returns the update.
+    """Restricts an update's measurements to the pinned registers, in place, and returns the update.
 
     The configuration measurement is always derived from the configuration hash; an artifact cannot declare it.
     """

@@ -71,7 +71,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             nodelink_pb2.LINK_END_SHUTDOWN, "controller_stopped", "the controller is shutting down"
         )
 
-    async def Connect(  # noqa: N802 the method's name in the contract
+    async def Connect(  # noqa: N802 name defined by the gRPC service
         self, request_iterator: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Serves one agent's stream."""
@@ -141,7 +141,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 or home.domain != link.domain
                 or home.epoch != link.fence.placement_epoch
             ):
-                new_domain = home.domain if home else "nowhere"
+                new_domain = home.domain if home else "(unknown)"
                 link.end(
                     nodelink_pb2.LINK_END_MOVED,
                     "moved",

@@ -34,14 +34,14 @@ class SessionTrigger(enum.Enum):
     RATE_LIMITED = "too many nodes are reconnecting"
     REJECTED = "authentication failed, or this controller does not serve the node"
     PROVED_IN_SYNC = "the agent authenticated and has no backlog"
-    PROVED_BEHIND = "the agent authenticated and has a backlog"
+    PROVED_WITH_BACKLOG = "the agent authenticated and has a backlog"
     PROVED_ISOLATED = "the agent authenticated, but the node is quarantined for a rejected backlog"
     SLOT_GRANTED = "a replay slot is free"
     CHUNK_STAGED = "a chunk matches the hash chain"
     END_VERIFIED = "the signature over the complete hash chain is valid"
     VIOLATION = "the backlog failed verification"
     MORE_BACKLOG = "part of the backlog has been applied, and more remains"
-    IN_EFFECT = "the entire backlog has been applied"
+    BACKLOG_APPLIED = "the entire backlog has been applied"
     RELEASED = "an operator released the node"
     LOST = "the link was lost"
 
@@ -58,7 +58,7 @@ TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
     ),
     (_S.GREETED, _T.REJECTED): Transition(_S.REJECTED, "the goodbye frame explains the rejection"),
     (_S.CHALLENGED, _T.PROVED_IN_SYNC): Transition(_S.LIVE, "there is nothing to reconcile"),
-    (_S.CHALLENGED, _T.PROVED_BEHIND): Transition(
+    (_S.CHALLENGED, _T.PROVED_WITH_BACKLOG): Transition(
         _S.ADMITTED, "the session is locked: no commands are sent until the backlog is applied"
     ),
     (_S.CHALLENGED, _T.PROVED_ISOLATED): Transition(
@@ -82,7 +82,7 @@ TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
     (_S.RECONCILING, _T.MORE_BACKLOG): Transition(
         _S.ADMITTED, "a large backlog is replayed in parts, so that other nodes can use the slot"
     ),
-    (_S.RECONCILING, _T.IN_EFFECT): Transition(
+    (_S.RECONCILING, _T.BACKLOG_APPLIED): Transition(
         _S.LIVE, "the session is unlocked, and commands can be sent"
     ),
     (_S.QUARANTINED, _T.RELEASED): Transition(
@@ -134,9 +134,9 @@ class NodeSession:
         """Whether commands may be sent."""
         return self.state in UNLOCKED_STATES
 
-    def move(self, step: SessionTrigger) -> bool:
+    def move(self, trigger: SessionTrigger) -> bool:
         """Applies a trigger. Returns False if the current state has no transition for that trigger."""
-        transition = TRANSITIONS.get((self.state, step))
+        transition = TRANSITIONS.get((self.state, trigger))
         if transition is None:
             return False
         self.state = transition.to

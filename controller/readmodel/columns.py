@@ -222,7 +222,7 @@ class NodeColumns:
         for row, end_ms in enumerate(fields["valid_until_ms"], first):
             if end_ms != sys.maxsize:
                 self._set_expiry(row, end_ms)
-        self._count_many(columns["domain"], columns, 1, whole=True)
+        self._count_many(columns["domain"], columns, 1, count_nodes=True)
 
     def put_comparisons(
         self,
@@ -386,10 +386,10 @@ class NodeColumns:
         values: Mapping[str, npt.NDArray[Any]],
         delta: int,
         *,
-        whole: bool = False,
+        count_nodes: bool = False,
     ) -> None:
         interned = {name: interner.values for name, interner in self.values.items()}
-        self.totals.count_many(domains, values, interned, delta, whole=whole)
+        self.totals.count_many(domains, values, interned, delta, count_nodes=count_nodes)
 
     def _count(self, summary: NodeSummary, delta: int) -> None:
         self.totals.count(self.values["domain"].code(summary.domain), summary, delta)

@@ -202,7 +202,7 @@ def _bind_time(field: Field, _: str, comparison: Comparison, comparator: str) ->
     if parsed is None:
         raise _value_error(comparison, "a timestamp such as 2026-02-27T03:45:00Z")
     limit, has_fraction = parsed
-    return _compare_milliseconds(field.column, comparator, limit, between=has_fraction)
+    return _compare_milliseconds(field.column, comparator, limit, has_fraction=has_fraction)
 
 
 def _bind_duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
@@ -213,11 +213,13 @@ def _bind_duration(field: Field, _: str, comparison: Comparison, comparator: str
         raise _value_error(comparison, "a duration of less than a hundred million years")
     limit = int(milliseconds)
     if field.column == "stale_ms":
-        return _compare_age(comparator, limit, between=milliseconds > limit)
-    return _compare_milliseconds(field.column, comparator, limit, between=milliseconds > limit)
+        return _compare_age(comparator, limit, has_fraction=milliseconds > limit)
+    return _compare_milliseconds(field.column, comparator, limit, has_fraction=milliseconds > limit)
 
 
-def _compare_milliseconds(column: str, comparator: str, limit: int, *, between: bool) -> Filter:
+def _compare_milliseconds(
+    column: str, comparator: str, limit: int, *, has_fraction: bool
+) -> Filter:
     """Compiles a comparison on a millisecond column. `has_fraction` means that `limit` was rounded down."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
@@ -226,20 +228,20 @@ def _compare_milliseconds(column: str, comparator: str, limit: int, *, between: 
             case ">":
                 mask = values > limit
             case ">=":
-                mask = values >= limit + between
+                mask = values >= limit + has_fraction
             case "<":
-                mask = values < limit + between
+                mask = values < limit + has_fraction
             case "<=":
                 mask = values <= limit
             case _:
-                mask = (values == limit) & (not between)
+                mask = (values == limit) & (not has_fraction)
         result: Mask = mask & (values != NEVER)
         return result
 
     return evaluate
 
 
-def _compare_age(comparator: str, limit: int, *, between: bool) -> Filter:
+def _compare_age(comparator: str, limit: int, *, has_fraction: bool) -> Filter:
     """Like `_compare_milliseconds`, but for report age. Compares the stored timestamps to avoid computing ages."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
@@ -256,13 +258,13 @@ def _compare_age(comparator: str, limit: int, *, between: bool) -> Filter:
             case ">":
                 mask = is_older(limit)
             case ">=":
-                mask = is_older(limit + between - 1)
+                mask = is_older(limit + has_fraction - 1)
             case "<":
-                mask = ~is_older(limit + between - 1)
+                mask = ~is_older(limit + has_fraction - 1)
             case "<=":
                 mask = ~is_older(limit)
             case _:
-                mask = is_older(limit - 1) & ~is_older(limit) & (not between)
+                mask = is_older(limit - 1) & ~is_older(limit) & (not has_fraction)
         result: Mask = mask & (report != NEVER)
         return result
 
@@ -429,7 +431,7 @@ def rollout_filter(text: str, owner: str) -> Filter:
 
     def is_shared(snapshot: Snapshot, rows: Rows) -> Mask:
         columns = snapshot.columns
-        assert columns.facts is not None  # noqa: S101 whoever filters nodes has made the columns from facts
+        assert columns.facts is not None  # noqa: S101 always set for columns that are queried
         state, domains = committed_state(columns.facts), columns.values["domain"].values
         unrestricted_domains = {
             d for d in domains if not restricting_domain(state, OBSERVATIONS, d, owner)

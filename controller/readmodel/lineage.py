@@ -45,7 +45,7 @@ def causal_predecessors(ref: EventRef, event: event_pb2.Event) -> list[EventRef]
 
 
 def predecessors_in_domain(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
-    """Like `causal_predecessors`, but does not follow moves. A copied event supersedes earlier events in its new domain."""
+    """Like `causal_predecessors`, but stays in the event's domain instead of following a move."""
     predecessors = [EventRef(ref.key, _dot_from_message(dot)) for dot in event.context]
     if event.own_seen:
         predecessors.append(EventRef(ref.key, Dot(ref.dot.origin, event.own_seen)))

@@ -20,14 +20,23 @@ import contextlib
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Container,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from itertools import chain, islice
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError
 
+from controller.fleet.assignment.record import assignment_of, has_only_progressed, outline_of
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -35,11 +44,10 @@ from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import COMPARE, READ, NodeColumns
-from controller.readmodel.comparing import compare_rows
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
-from controller.readmodel.drift_cache import RowInputs
+from controller.readmodel.drift_cache import DomainInputsCache, DriftCacheKey, RowInputs
 from controller.readmodel.graph_index import GraphIndex
-from controller.readmodel.observing import CHANGE_BY_ASPECT, observe_rows
+from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.stored_summary import FORMAT_ID, pack, unpack
 from controller.readmodel.summariser import Summarizer
@@ -49,16 +57,18 @@ from controller.readmodel.trust_scores import (
 )
 from controller.scheduling.time_slices import TimeSlices
 from federation.events.aspects import (
+    ACTUAL_STATE,
     ADMISSION,
     AUTHORITY,
     DOMAIN_SPEC,
     EXISTENCE,
     LINK_STATE,
+    NODE_ASSIGNMENT,
     RETIREMENT,
     SUPPLY_POLICY,
 )
 from federation.events.codec import aspect_by_name
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
 from federation.state.state import Applied, FederationState
 from souverix.v1 import artifact_pb2
@@ -96,6 +106,16 @@ TICK_S = 1.0
 
 #: Called with the rows that were refreshed and the kind of change.
 RowListener = Callable[[npt.NDArray[np.int64], NodeChange], None]
+
+
+#: The aspects that `observe_rows` can handle, and the kind of change that each represents.
+CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
+    ACTUAL_STATE: NodeChange.MEASUREMENTS,
+    LINK_STATE: NodeChange.FACTS,
+    NODE_ASSIGNMENT: NodeChange.PROGRESS,
+}
+
+_READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest", "report_ms")
 
 #: Aspects that do not trigger a full read of the node.
 _NO_FULL_READ_ASPECTS = frozenset({*HISTORY_ASPECTS, *CHANGE_BY_ASPECT})
@@ -441,7 +461,7 @@ class LiveColumns:
                     if node_at is not None
                     else (None, RowInputs())
                 )
-            except Exception:  # noqa: BLE001 one node that cannot be read must not hide the others
+            except Exception:  # noqa: BLE001 an unreadable node must not block other nodes
                 _log.exception("failed to summarise a node", extra={"subject": subject})
                 self.columns.clear_stale(node_id)
                 continue
@@ -518,3 +538,137 @@ class LiveColumns:
 
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+def observe_rows(
+    columns: NodeColumns, facts: StateScan, subjects: list[str], change: NodeChange
+) -> tuple[npt.NDArray[np.int64], list[str]]:
+    """Updates the observed fields of the given nodes.
+
+    Args:
+        columns: The node table to update.
+        facts: The replicated state to read.
+        subjects: The nodes that have changed, as "nodes/ID".
+        change: Any combination of a new report (MEASUREMENTS), link state (FACTS) and assignment progress (PROGRESS).
+
+    Returns:
+        The updated rows, and the subjects that need a full read instead.
+    """
+    has_report, has_steps = NodeChange.MEASUREMENTS in change, NodeChange.PROGRESS in change
+    read_fields = measured_fields if change is NodeChange.MEASUREMENTS else observed_fields
+    domains = columns.values["domain"].values
+    codes, present, conflicted, has_limits, digests, report_ms = map(columns.column, _READ_COLUMNS)
+    updated: dict[int, dict[str, Any]] = {}
+    to_read = []
+    for subject in subjects:
+        row = columns.ids.row_of(subject.partition("/")[2])
+        if row is None or not present[row] or conflicted[row] or (has_report and has_limits[row]):
+            to_read.append(subject)
+            continue
+        try:
+            domain = domains[codes[row]]
+            progress = _read_progress(columns, row, facts, domain, subject) if has_steps else {}
+            fields = None if progress is None else read_fields(facts, domain, subject)
+            if fields and progress:
+                fields |= progress
+        except Exception:  # noqa: BLE001 the full read hits the same error and logs it
+            fields = None
+        if (
+            fields
+            and fields["report_digest"] == digests.item(row)
+            and fields["report_ms"] >= report_ms.item(row)
+        ):
+            updated[row] = fields
+        else:
+            to_read.append(subject)
+    rows = np.array(list(updated), np.int64)
+    if updated:
+        columns.put_fields(rows, list(updated.values()))
+        for name in NOT_BEFORE_REPORT:
+            column = columns.column(name)
+            column[rows] = np.maximum(column[rows], report_ms[rows])
+    return rows, to_read
+
+
+def _read_progress(
+    columns: NodeColumns, row: int, facts: StateScan, domain: str, subject: str
+) -> dict[str, Any] | None:
+    """Returns the updated "steps" field, or None if the node's pinned revisions may have changed too."""
+    before = columns.values["steps"].values[columns.column("steps").item(row)]
+    after = outline_of(assignment_of(facts, domain, subject))
+    return {"steps": after} if has_only_progressed(before, after) else None
+
+
+class CompareResult(NamedTuple):
+    """The result of `compare_rows`."""
+
+    #: The rows whose drift comparison was refreshed.
+    rows: npt.NDArray[np.int64]
+    #: The nodes ("nodes/{id}") whose rows changed.
+    changed: list[str]
+    #: How many nodes were read.
+    reads: int
+
+
+def compare_rows(
+    columns: NodeColumns,
+    summariser: Summarizer,
+    rows: npt.NDArray[np.int64],
+    read: Callable[[Iterable[str]], list[str]],
+    max_reads: int,
+) -> CompareResult:
+    """Refreshes the drift comparison of the given rows.
+
+    Args:
+        columns: The node table to update.
+        summariser: Provides the comparison cache and the domain inputs.
+        rows: The rows to refresh.
+        read: Reads nodes in full, which also fills the cache, and returns the subjects that changed.
+        max_reads: The maximum number of nodes to read. Rows that would need further reads remain stale.
+    """
+    changed: list[str] = []
+    results, members, domain_inputs = [], [], []
+    reads = 0
+    for (cache_key, code), group in _group_by_cache_key(
+        columns, summariser.domain_inputs, rows
+    ).items():
+        comparison = summariser.comparisons.get(cache_key)
+        if comparison is None and reads < max_reads:
+            reads += 1
+            changed += read(columns.subjects(np.array(group[:1])))
+            comparison = summariser.comparisons.get(cache_key)
+            if comparison is None:
+                columns.read_again(np.array(group[1:], np.int64))
+        if comparison is not None:
+            results.append(comparison)
+            members.append(group)
+            domain_inputs.append(code)
+    compared_rows = np.array([row for group in members for row in group], np.int64)
+    if results:
+        result_indexes = np.repeat(np.arange(len(results)), [len(group) for group in members])
+        codes = np.array(domain_inputs, np.int32)[result_indexes]
+        changed += columns.subjects(
+            columns.put_comparisons(compared_rows, result_indexes, results, codes)
+        )
+    return CompareResult(compared_rows, changed, reads)
+
+
+def _group_by_cache_key(
+    columns: NodeColumns, inputs_cache: DomainInputsCache, rows: npt.NDArray[np.int64]
+) -> dict[tuple[DriftCacheKey, int], list[int]]:
+    """Groups rows by drift cache key and by the interned code of their domain inputs."""
+    domains, tags = columns.values["domain"].values, columns.values["tags"].values
+    domain_inputs = {
+        domain: (current := inputs_cache.of(domains[domain]), columns.domain_inputs.code(current))
+        for domain in np.unique(columns.column("domain", rows)).tolist()
+    }
+    groups: dict[tuple[DriftCacheKey, int], list[int]] = {}
+    for row, domain, inputs, tags_code in zip(
+        rows.tolist(),
+        *(columns.column(name, rows).tolist() for name in ("domain", "inputs", "tags")),
+        strict=True,
+    ):
+        current, code = domain_inputs[domain]
+        key = inputs_cache.cache_key(current, inputs, tags[tags_code]), code
+        groups.setdefault(key, []).append(row)
+    return groups

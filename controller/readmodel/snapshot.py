@@ -92,7 +92,7 @@ class Snapshot:
         return self.columns.column(name, rows)
 
     def doubts(self, rows: Rows) -> Column:
-        """Returns each node's bitmask of findings that lower its trust score (see
+        """Returns each node's bitmask of concerns that lower its trust score (see
         `controller/fleet/trust_score.py`).
         """
         return compute_trust_concerns(

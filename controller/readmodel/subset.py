@@ -41,6 +41,6 @@ async def build_subset(columns: NodeColumns, mask: npt.NDArray[np.bool_]) -> Nod
     for start in range(0, len(rows), ROWS_PER_SLICE):
         part = rows[start : start + ROWS_PER_SLICE]
         values = {name: columns.column(name, part) for name in (*ENUMS, *SUMMED, *DISTRIBUTIONS)}
-        totals.count_many(columns.column("domain", part), values, interned, 1, whole=True)
+        totals.count_many(columns.column("domain", part), values, interned, 1, count_nodes=True)
         await asyncio.sleep(0)
     return NodeSubset(columns, rows, totals)

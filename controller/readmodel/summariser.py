@@ -1,4 +1,4 @@
-"""Summarises nodes, sharing one drift comparison between equivalent nodes."""
+"""Summarizes nodes, sharing one drift comparison between equivalent nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from federation.state.state import FederationState
 
 
 class Summarizer:
-    """Summarises nodes in their current state. Equivalent nodes share one cached drift comparison."""
+    """Summarizes nodes in their current state. Equivalent nodes share one cached drift comparison."""
 
     def __init__(self, state: FederationState) -> None:
         self.domain_inputs = DomainInputsCache(state)

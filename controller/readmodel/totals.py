@@ -134,7 +134,7 @@ class Totals:
         interned: Mapping[str, Sequence[Any]],
         delta: int,
         *,
-        whole: bool,
+        count_nodes: bool,
     ) -> None:
         """Adds the field values of many nodes to the totals, or subtracts them.
 
@@ -151,7 +151,7 @@ class Totals:
         self._grow(int(domains.max()))
         self._change_counts[domains] += 1  # Increments once per distinct domain.
         matrix, rows = self._matrix.reshape(-1), domains.astype(np.int64) * _WIDTH
-        if whole:
+        if count_nodes:
             np.add.at(matrix, rows, float(delta))  # An integer operand is much slower.
         if "health" in values:
             is_ok = values["health"] == node_pb2.RUNTIME_HEALTH_OK

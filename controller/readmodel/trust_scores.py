@@ -19,7 +19,7 @@ from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 def compute_trust_concerns(
     columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int
 ) -> Column:
-    """Returns each node's bitmask of findings that lower its trust score.
+    """Returns each node's bitmask of concerns that lower its trust score.
 
     Each distinct issuer, and each distinct set of installed software in a domain, is evaluated only once.
 
@@ -29,7 +29,7 @@ def compute_trust_concerns(
         known_until_ms: For each row, the time up to which the node's last report is accurate.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    assert columns.facts is not None  # noqa: S101 whoever filters nodes has made the columns from facts
+    assert columns.facts is not None  # noqa: S101 always set for columns that are queried
     evaluator = ConcernEvaluator(columns.facts, now_ms)
     domains, installed, issuers = (
         columns.values[name].values for name in ("domain", "installed", "issuer")

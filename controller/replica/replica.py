@@ -311,7 +311,7 @@ class Replica:
         continuity = await self.continuity.open()
         self.log_nonce = self.continuity.applied.nonce
         snapshot = await self.store.open(
-            self.log_nonce, self.log.hash_before, anew=self._replays_from_start
+            self.log_nonce, self.log.hash_before, rebuild=self._replays_from_start
         )
         if snapshot is not None:
             self.continuity.applied = Head(snapshot.next_offset, snapshot.log_hash, self.log_nonce)

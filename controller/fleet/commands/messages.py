@@ -261,7 +261,7 @@ def build_command_view(
     facts: Facts,
     command_id: str,
     also_in: Iterable[str] = (),
-    sees: Callable[[str], bool] = lambda domain: True,
+    can_read: Callable[[str], bool] = lambda domain: True,
 ) -> command_pb2.Command | None:
     """Builds the API view of a command, or returns None if it has no record that the caller may read.
 
@@ -272,7 +272,7 @@ def build_command_view(
         can_read: Returns whether the caller may read a domain.
     """
     domain_writes = list(command_facts(facts, command_id, also_in))
-    visible_write = next((write for domain, write in domain_writes if sees(domain)), None)
+    visible_write = next((write for domain, write in domain_writes if can_read(domain)), None)
     if visible_write is None:
         return None
     # A different command may have been issued with the same ID in another subtree.
@@ -284,7 +284,7 @@ def build_command_view(
     subject = command_subject(command_id)
     fact, principal = visible_write.body(), visible_write.principal
     keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in same_command]
-    cancels = [write for key in keys if sees(key.domain) and (write := facts.winner(key))]
+    cancels = [write for key in keys if can_read(key.domain) and (write := facts.winner(key))]
     deliveries = [
         delivery_key(DeliveryTarget(domain, command_id, node))
         for domain, write in same_command

@@ -40,7 +40,7 @@ def find_due_evidence(
     """
     mode = columns["mode"]
     linked = ~np.isnan(columns["linked_at"])
-    absent_s = now_s - columns["left_at"]
+    absent_s = now_s - columns["disconnected_at"]
     live, delayed = mode == Mode.LIVE, mode == Mode.DELAYED
     cached = mode == Mode.EDGE_CACHED
     reachable = live | delayed | (mode == Mode.RETURNING) | (mode == Mode.REPLAYING)
@@ -57,9 +57,9 @@ def find_due_evidence(
     )
     return (
         (LinkEvidence.LOST, lost),
-        (LinkEvidence.VISIT_OVERDUE, overdue),
+        (LinkEvidence.CONNECTION_OVERDUE, overdue),
         (LinkEvidence.SILENT_TOO_LONG, silent),
-        (LinkEvidence.VISIT_LASTS, prolonged),
+        (LinkEvidence.CONNECTION_PROLONGED, prolonged),
         (LinkEvidence.ROUND_TRIP_LONG, high_latency),
         (LinkEvidence.ROUND_TRIP_SHORT, low_latency),
     )
@@ -83,19 +83,19 @@ def format_measurement(
         disconnect_reason: Why the node's last link closed, or an empty string.
         now_s: The current monotonic time.
     """
-    absence = f"disconnected for {now_s - columns['left_at'][row]:.1f} s"
+    absence = f"disconnected for {now_s - columns['disconnected_at'][row]:.1f} s"
     match evidence:
         case LinkEvidence.LOST:
             prefix = f"{disconnect_reason}; " if disconnect_reason else ""
             limit_s = limits.autonomous_after_s + int(estimate_connect_s(columns["rtt"][row]))
             return f"{prefix}{absence}, limit {limit_s:g} s"
-        case LinkEvidence.VISIT_OVERDUE:
+        case LinkEvidence.CONNECTION_OVERDUE:
             late_s = now_s - columns["expected_at"][row]
             return f"scheduled connection is {late_s:.0f} s overdue (interval {columns['interval'][row]:g} s)"
         case LinkEvidence.SILENT_TOO_LONG:
             silent_s = now_s - columns["last_seen"][row]
             return f"no contact for {silent_s:.0f} s, limit {limits.disconnected_after_s:g} s"
-        case LinkEvidence.VISIT_LASTS:
+        case LinkEvidence.CONNECTION_PROLONGED:
             linked_s = now_s - columns["linked_at"][row]
             return f"connected for {linked_s:.1f} s, threshold {limits.steady_after_s:g} s"
         case LinkEvidence.ROUND_TRIP_LONG:
@@ -114,7 +114,7 @@ def _detect_latency_changes(
 
     Also updates the `rtt_crossed_at` column, which stores when the round-trip time crossed its threshold.
     """
-    rtt, crossed_at = columns["rtt"], columns["turned_at"]
+    rtt, crossed_at = columns["rtt"], columns["rtt_crossed_at"]
     high_latency = linked & live & (rtt > limits["delayed_rtt_s"])
     low_latency = linked & delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
     has_crossed = high_latency | low_latency

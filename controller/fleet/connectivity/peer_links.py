@@ -38,7 +38,7 @@ class PeerEvidence(enum.Enum):
     """The observations that change the state of a link."""
 
     LOST = "no sync session was established within the timeout"
-    VISITED = "the peer connected briefly and disconnected again"
+    BRIEF_CONTACT = "the peer connected briefly and disconnected again"
     IN_SYNC = "a sync session is established and has caught up"
     SYNCED = "a periodic sync is complete"
     OVERDUE = "the next periodic sync is overdue"
@@ -53,7 +53,7 @@ TRANSITIONS: Final[Transitions[PeerLinkState, PeerEvidence]] = {
         "data from the peer may now be stale",
         reason="connection_lost",
     ),
-    (PeerLinkState.DOWN, PeerEvidence.VISITED): Transition(
+    (PeerLinkState.DOWN, PeerEvidence.BRIEF_CONTACT): Transition(
         PeerLinkState.DOWN,
         "the time of last contact is updated",
         reason="visit_over",
@@ -237,7 +237,7 @@ def _evaluate_contact(
     if link.state is not PeerLinkState.DOWN:
         return PeerEvidence.LOST, detail
     if link.reported_s is None or (link.heard_s is not None and link.heard_s > link.reported_s):
-        return PeerEvidence.VISITED, detail
+        return PeerEvidence.BRIEF_CONTACT, detail
     return None, ""
 
 

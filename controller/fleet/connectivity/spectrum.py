@@ -31,17 +31,17 @@ class LinkEvidence(enum.Enum):
     """The observations that change the mode of a node."""
 
     LINKED = "the node connected with little or no backlog"
-    LINKED_FAR = "the node connected over a high-latency link with little or no backlog"
+    LINKED_HIGH_LATENCY = "the node connected over a high-latency link with little or no backlog"
     LINKED_WITH_BACKLOG = "the node connected with a backlog"
     BACKLOG_ARRIVES = "the first report of the backlog has arrived"
     BACKLOG_REPLAYED = "the backlog has been applied"
-    BACKLOG_REPLAYED_FAR = "the backlog has been applied, and the link has high latency"
+    BACKLOG_REPLAYED_HIGH_LATENCY = "the backlog has been applied, and the link has high latency"
     ROUND_TRIP_LONG = "latency has stayed above the upper threshold"
     ROUND_TRIP_SHORT = "latency has stayed below the lower threshold"
-    VISITS = "the node connected and announced a connection interval"
-    VISIT_LASTS = "a scheduled connection has stayed open longer than usual"
-    VISIT_OVER = "a scheduled connection has closed"
-    VISIT_OVERDUE = "the node missed its scheduled connection"
+    LINKED_ON_SCHEDULE = "the node connected and announced a connection interval"
+    CONNECTION_PROLONGED = "a scheduled connection has stayed open longer than usual"
+    CONNECTION_FINISHED = "a scheduled connection has closed"
+    CONNECTION_OVERDUE = "the node missed its scheduled connection"
     LOST = "the node did not reconnect within the timeout"
     SILENT_TOO_LONG = "the node has been silent for too long to be considered autonomous"
     STOPPED = "the agent announced that it is shutting down"
@@ -79,10 +79,13 @@ TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
     (_M.UNKNOWN, _E.LINKED_WITH_BACKLOG): _RECONNECTED,
     (_M.LIVE, _E.ROUND_TRIP_LONG): _HIGH_LATENCY,
     **{
-        (mode, _E.LINKED_FAR): _HIGH_LATENCY
+        (mode, _E.LINKED_HIGH_LATENCY): _HIGH_LATENCY
         for mode in (_M.UNKNOWN, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
     },
-    **{(mode, _E.BACKLOG_REPLAYED_FAR): _HIGH_LATENCY for mode in (_M.RETURNING, _M.REPLAYING)},
+    **{
+        (mode, _E.BACKLOG_REPLAYED_HIGH_LATENCY): _HIGH_LATENCY
+        for mode in (_M.RETURNING, _M.REPLAYING)
+    },
     (_M.DELAYED, _E.ROUND_TRIP_SHORT): Transition(
         _M.LIVE, "latency is back to normal", reason="latency_normal"
     ),
@@ -91,17 +94,17 @@ TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
         "the node switched from scheduled connections to a permanent connection",
         reason="link_steady",
     ),
-    (_M.EDGE_CACHED, _E.VISIT_LASTS): Transition(
+    (_M.EDGE_CACHED, _E.CONNECTION_PROLONGED): Transition(
         _M.EDGE_CACHED,
         "upstream controllers learn that the node is currently connected",
         reason="visit_lasts",
     ),
-    (_M.EDGE_CACHED, _E.VISIT_OVER): Transition(
+    (_M.EDGE_CACHED, _E.CONNECTION_FINISHED): Transition(
         _M.EDGE_CACHED,
         "upstream controllers learn when the next connection is due",
         reason=VISIT_COMPLETE,
     ),
-    (_M.EDGE_CACHED, _E.VISIT_OVERDUE): Transition(
+    (_M.EDGE_CACHED, _E.CONNECTION_OVERDUE): Transition(
         _M.AUTONOMOUS,
         "the connection interval and its grace period have elapsed",
         reason="contact_overdue",
@@ -127,7 +130,7 @@ TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
         for mode in (_M.LIVE, _M.DELAYED, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
     },
     **{
-        (mode, _E.VISITS): Transition(
+        (mode, _E.LINKED_ON_SCHEDULE): Transition(
             _M.EDGE_CACHED,
             "the node runs from its cache and syncs periodically",
             reason="connects_at_intervals",

@@ -99,9 +99,9 @@ _COLUMNS: dict[str, tuple[Any, float]] = {
     "expected_at": (np.float64, _NAN),
     "overdue_at": (np.float64, _NAN),
     "linked_at": (np.float64, _NAN),
-    "left_at": (np.float64, _NAN),
-    "turned_at": (np.float64, _NAN),
-    "level_at": (np.float64, _NAN),
+    "disconnected_at": (np.float64, _NAN),
+    "rtt_crossed_at": (np.float64, _NAN),
+    "in_sync_at": (np.float64, _NAN),
     "backlog": (np.int64, 0),
     "replay_total": (np.int64, 0),
     "replay_done": (np.int64, 0),
@@ -203,7 +203,7 @@ class ConnectivityTable:
             self._expect(row, expected_s if math.isfinite(expected_s) else return_by_s, earliest_s)
         columns["mode"][row] = mode
         columns["last_seen"][row] = _NAN if last_seen_s is None else last_seen_s
-        columns["left_at"][row] = absent_from_s
+        columns["disconnected_at"][row] = absent_from_s
         self._disconnects[row] = disconnect
 
     def forget(self, node: str) -> None:
@@ -243,9 +243,9 @@ class ConnectivityTable:
         if not interval_s or columns["mode"][row] != Mode.EDGE_CACHED:
             columns["expected_at"][row] = _NAN
         columns["linked_at"][row] = now_s
-        columns["left_at"][row] = _NAN
+        columns["disconnected_at"][row] = _NAN
         columns["last_seen"][row] = now_s
-        columns["turned_at"][row] = _NAN
+        columns["rtt_crossed_at"][row] = _NAN
         self._note_backlog(row, backlog, now_s)
         has_backlog = backlog >= limits.replay_backlog
         columns["replay_total"][row] = backlog if has_backlog else 0
@@ -255,13 +255,16 @@ class ConnectivityTable:
         link_evidence, replay_evidence = LinkEvidence.LINKED, LinkEvidence.BACKLOG_REPLAYED
         if rtt_s > limits.delayed_rtt_s:
             link_evidence, replay_evidence = (
-                LinkEvidence.LINKED_FAR,
-                LinkEvidence.BACKLOG_REPLAYED_FAR,
+                LinkEvidence.LINKED_HIGH_LATENCY,
+                LinkEvidence.BACKLOG_REPLAYED_HIGH_LATENCY,
             )
             columns["rtt"][row], detail = rtt_s, f"{detail}; round-trip time {rtt_s:.3f} s"
         if interval_s:
             return self._transition(
-                row, LinkEvidence.VISITS, f"connects every {interval_s:g} s; {detail}", now_s
+                row,
+                LinkEvidence.LINKED_ON_SCHEDULE,
+                f"connects every {interval_s:g} s; {detail}",
+                now_s,
             )
         evidence = LinkEvidence.LINKED_WITH_BACKLOG if has_backlog else link_evidence
         change = self._transition(row, evidence, f"connected; {detail}", now_s)
@@ -322,7 +325,7 @@ class ConnectivityTable:
             smoothed = previous_rtts + self._rtt_weight * (new_rtts - previous_rtts)
             columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), new_rtts, smoothed)
         columns["backlog"][rows] = backlog
-        columns["level_at"][rows[backlog == 0]] = now_s
+        columns["in_sync_at"][rows[backlog == 0]] = now_s
 
     def durable(self, node: str, reports: int, now_s: float) -> None:
         """Subtracts newly committed reports from the node's backlog."""
@@ -365,7 +368,9 @@ class ConnectivityTable:
         detail = f"replayed all {total} reports in {elapsed_s:.1f} s"
         is_high_latency = rtt_s > self._profiles[columns["profile"][row]].delayed_rtt_s
         evidence = (
-            LinkEvidence.BACKLOG_REPLAYED_FAR if is_high_latency else LinkEvidence.BACKLOG_REPLAYED
+            LinkEvidence.BACKLOG_REPLAYED_HIGH_LATENCY
+            if is_high_latency
+            else LinkEvidence.BACKLOG_REPLAYED
         )
         return self._transition(row, evidence, detail, now_s)
 
@@ -393,8 +398,8 @@ class ConnectivityTable:
             return None
         columns = self._columns
         columns["linked_at"][row] = _NAN
-        columns["left_at"][row] = now_s
-        columns["turned_at"][row] = _NAN
+        columns["disconnected_at"][row] = now_s
+        columns["rtt_crossed_at"][row] = _NAN
         columns["replay_total"][row] = columns["replay_done"][row] = 0
         self._disconnects[row] = disconnect
         if stopped:
@@ -404,7 +409,7 @@ class ConnectivityTable:
             return None
         earliest_s = now_s + self._profiles[columns["profile"][row]].autonomous_after_s
         self._expect(row, now_s if return_s is None else return_s, earliest_s)
-        return self._transition(row, LinkEvidence.VISIT_OVER, disconnect.evidence, now_s)
+        return self._transition(row, LinkEvidence.CONNECTION_FINISHED, disconnect.evidence, now_s)
 
     # Sweeps and queries.
 
@@ -448,7 +453,7 @@ class ConnectivityTable:
             _nan_to_none(columns["rtt"].item(row)),
             _nan_to_none(columns["interval"].item(row)),
             None if linked else _nan_to_none(columns["expected_at"].item(row)),
-            _nan_to_none(columns["level_at"].item(row)),
+            _nan_to_none(columns["in_sync_at"].item(row)),
             columns["backlog"].item(row),
             columns["replay_total"].item(row),
             done,
@@ -469,7 +474,11 @@ class ConnectivityTable:
         columns = self._columns
         mask = (columns["backlog"] >= min_reports) & ~np.isnan(columns["linked_at"])
         return [
-            (self._nodes[row], int(columns["backlog"][row]), _nan_to_none(columns["level_at"][row]))
+            (
+                self._nodes[row],
+                int(columns["backlog"][row]),
+                _nan_to_none(columns["in_sync_at"][row]),
+            )
             for row in np.flatnonzero(mask).tolist()
         ]
 
@@ -484,11 +493,11 @@ class ConnectivityTable:
         if transition is None:
             return None
         columns["mode"][row] = transition.to
-        columns["turned_at"][row] = _NAN
-        if evidence is LinkEvidence.VISIT_LASTS:
+        columns["rtt_crossed_at"][row] = _NAN
+        if evidence is LinkEvidence.CONNECTION_PROLONGED:
             columns["expected_at"][row] = _NAN
         reason = transition.reason
-        if evidence in (LinkEvidence.LOST, LinkEvidence.STOPPED, LinkEvidence.VISIT_OVER):
+        if evidence in (LinkEvidence.LOST, LinkEvidence.STOPPED, LinkEvidence.CONNECTION_FINISHED):
             reason = self._disconnects[row].reason
         return ModeChange(
             self._nodes[row],
@@ -507,7 +516,7 @@ class ConnectivityTable:
     def _note_backlog(self, row: int, backlog: int, now_s: float) -> None:
         self._columns["backlog"][row] = backlog
         if not backlog:
-            self._columns["level_at"][row] = now_s
+            self._columns["in_sync_at"][row] = now_s
 
     def _expect(self, row: int, expected_s: float, earliest_s: float) -> None:
         """Sets when the next scheduled connection is due. The grace period starts no earlier than `earliest_s`."""

@@ -105,7 +105,7 @@ class DepositHandler:
         return ack
 
     def _home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
-        """Returns the node's home. Raises `_DepositDeferred` if this relay cannot currently deposit reports for the node."""
+        """Returns the node's home. Raises `_DepositDeferred` if this relay cannot deposit its reports now."""
         facts = self._link_manager.replica.state
         try:
             check_names(deposit.node, deposit.source)
@@ -126,7 +126,7 @@ class DepositHandler:
         return home
 
     def _key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
-        """Returns the key that must have signed the deposit. Raises `_DepositDeferred` if the node has no trusted key."""
+        """Returns the key that must have signed the deposit. Raises `_DepositDeferred` if no key is trusted."""
         facts = self._link_manager.replica.state
         key = pinned_key(facts, home.domain, deposit.node)
         if not key:

@@ -84,7 +84,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         for stream in list(self.streams.values()):
             stream.end(nodelink_pb2.LINK_END_SHUTDOWN, "the controller is shutting down")
 
-    async def Connect(  # noqa: N802 the method's name in the contract
+    async def Connect(  # noqa: N802 name defined by the gRPC service
         self, request_iterator: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Serves one relay's stream."""
@@ -192,7 +192,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             cause = str(protocol_errors.exceptions[0])
             _log.warning("relay protocol error", extra={"relay": stream.relay, "error": cause})
             stream.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, REJECTED_RETRY_S)
-        except* Exception as errors:  # noqa: BLE001 one relay's failure must not end the others
+        except* Exception as errors:  # noqa: BLE001 one relay's failure must not affect others
             _log.exception("relay stream failed", extra={"relay": stream.relay}, exc_info=errors)
             message = "internal error on the relay stream; see the controller log for details"
             stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)

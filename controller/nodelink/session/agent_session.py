@@ -269,7 +269,7 @@ class AgentSession:
             self._session.move(SessionTrigger.PROVED_ISOLATED)
         else:
             self._session.move(
-                SessionTrigger.PROVED_BEHIND if backlog else SessionTrigger.PROVED_IN_SYNC
+                SessionTrigger.PROVED_WITH_BACKLOG if backlog else SessionTrigger.PROVED_IN_SYNC
             )
         link = Link(
             hello.node,
@@ -363,7 +363,7 @@ class AgentSession:
             message = f"the controller failed to read its blob store: {error}; check the controller's disk"
             reason = nodelink_pb2.LINK_END_UNSPECIFIED
             link.end(reason, "values_not_read", message, retry_after_s=BUSY_RETRY_S)
-        except Exception as error:  # noqa: BLE001 one link's failure must not end the others
+        except Exception as error:  # noqa: BLE001 one link's failure must not affect others
             _log.exception("agent link failed", extra={"node": link.node}, exc_info=error)
             message = "internal error on the agent link; see the controller log for details"
             link.end(nodelink_pb2.LINK_END_UNSPECIFIED, "controller_failed", message)

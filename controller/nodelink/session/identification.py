@@ -243,9 +243,7 @@ class Identification:
         """Records an incident and raises `ConnectionRejected` because the agent key differs from the pinned key."""
         hello = self.hello
         offered_key_id = compute_key_id(hello.public_key)
-        evidence = (
-            f"agent key {offered_key_id} does not match the pinned key {key_id_of(expected_key)}"
-        )
+        evidence = f"agent key {offered_key_id} does not match the pinned key {compute_key_id(expected_key)}"
         kind, reason, connected_peer = reconnect_pb2.INCIDENT_KIND_WRONG_KEY, "", ""
         if certificate_owner is not None:
             evidence += (

@@ -189,7 +189,7 @@ class Reconnect:
         """Unlocks the session."""
         link, link_manager = self.link, self._link_manager
         self._replay.drift_objects = self._drift_objects()
-        self._move(SessionTrigger.IN_EFFECT)
+        self._move(SessionTrigger.BACKLOG_APPLIED)
         link_manager.connectivity.reconciled(link)
         link.send(Response(lock_released=nodelink_pb2.LockReleased()))
         link_manager.dispatcher.link_opened(link)

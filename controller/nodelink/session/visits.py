@@ -20,7 +20,7 @@ def connect_interval_s(hello: nodelink_pb2.AgentHello) -> float:
 def answer_leave_request(
     link_manager: LinkManager, link: Link, request: nodelink_pb2.LeaveRequest
 ) -> None:
-    """Grants or denies an agent's request to disconnect. Raises `LinkProtocolError` if it has no connection schedule."""
+    """Grants or denies an agent's request to disconnect. Raises `LinkProtocolError` if it has no schedule."""
     if not link.connect_interval_s:
         raise LinkProtocolError(
             "unexpected leave request from an agent that has no connection interval"

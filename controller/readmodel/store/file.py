@@ -270,7 +270,7 @@ class StoreFile:
         """
         placeholders = ", ".join("?" * len(subjects))
         rows = self._connections.reader.execute(
-            f"SELECT subject, aspects FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 marks only
+            f"SELECT subject, aspects FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 placeholders only
             (self._domains.get(domain, -1), *subjects),
         )
         return {subject: self._reading.unpack(aspects) for subject, aspects in rows}
@@ -282,7 +282,7 @@ class StoreFile:
 
     def _select_one(self, columns: str, domain: str, subject: str) -> Any:
         return self._connections.reader.execute(
-            f"SELECT {columns} FROM subjects WHERE domain = ? AND subject = ?",  # noqa: S608 names of columns
+            f"SELECT {columns} FROM subjects WHERE domain = ? AND subject = ?",  # noqa: S608 constant column names
             (self._domains.get(domain, -1), subject),
         ).fetchone()
 

@@ -157,7 +157,7 @@ class Store:
     # Lifecycle.
 
     async def open(
-        self, nonce: bytes, hash_before: Callable[[int], Awaitable[bytes]], *, anew: bool = False
+        self, nonce: bytes, hash_before: Callable[[int], Awaitable[bytes]], *, rebuild: bool = False
     ) -> LogPosition | None:
         """Opens the store, and restores the state from it if it matches the event log.
 
@@ -181,7 +181,7 @@ class Store:
         rebuild_reason = "" if position is not None else "no compatible store found"
         if position is not None and not await _is_in_log(position, hash_before):
             rebuild_reason = "store does not match the log"
-        if anew:
+        if rebuild:
             rebuild_reason = "full replay of the log required"
         if not rebuild_reason:
             try:
@@ -462,7 +462,8 @@ async def _is_in_log(position: LogPosition, hash_before: Callable[[int], Awaitab
 def digest_merge_rules(aspects: Iterable[Aspect]) -> str:
     """Returns a digest of the event merge rules. Changing the hashed format invalidates all existing stores."""
     rules = ", ".join(
-        f"({aspect!r}, AspectRule(lane={aspect.lane!r}, contested={aspect.contested}, backlog_kind={aspect.backlog_kind!r}))"
+        f"({aspect!r}, AspectRule(lane={aspect.lane!r}, contested={aspect.contested}, "
+        f"backlog_kind={aspect.backlog_kind!r}))"
         for aspect in sorted(aspects)
     )
     return hashlib.sha256(f"[{rules}]".encode()).hexdigest()[:16]

@@ -230,7 +230,7 @@ def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) ->
         ("approve-enrollment", "Nothing is selected"),
         (
             f"create-job?domain={TOP}&id=r&action=restart&filter=n1",
-            "Node filter This is invalid: filter, position 1: 'n1' is not a field",
+            "Node filter This is invalid: invalid filter at position 1: unknown field 'n1'",
         ),
     ],
 )

@@ -38,7 +38,7 @@ async def test_a_deposit_is_durable_without_its_node(
     ("node", "reports", "problem"),
     [
         ("n1", [report(5, "v5")], "report is out of sequence: expected 1, got 5"),
-        ("nobody", [report(1, "v1")], "nobody is not known here"),
+        ("nobody", [report(1, "v1")], "node nobody not found"),
         ("NO", [report(1, "v1")], "invalid node ID"),
         ("n2", [report(1, "v1")], "the last connection of node n2 was not through relay relay-1"),
     ],

@@ -124,8 +124,8 @@ def test_heartbeats_of_an_ended_link_mean_nothing(
     [
         ({"nodes": [1, NODES]}, f"unknown node index {NODES}"),
         ({"nodes": [2**32 - 1]}, "unknown node index"),
-        ({"nodes": [1, 2], "rtts_us": [5]}, "1 rtts_us came with 2 nodes"),
-        ({"nodes": [], "backlogs": [5]}, "1 backlogs came with 0 nodes"),
+        ({"nodes": [1, 2], "rtts_us": [5]}, "rtts_us has 1 entries for 2 nodes"),
+        ({"nodes": [], "backlogs": [5]}, "backlogs has 1 entries for 0 nodes"),
     ],
 )
 def test_what_no_relay_may_send_is_named(

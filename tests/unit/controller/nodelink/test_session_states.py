@@ -28,7 +28,7 @@ EXPECTED: dict[SessionState, dict[SessionTrigger, SessionState]] = {
     },
     S.CHALLENGED: {
         T.PROVED_IN_SYNC: S.LIVE,
-        T.PROVED_BEHIND: S.ADMITTED,
+        T.PROVED_WITH_BACKLOG: S.ADMITTED,
         T.PROVED_ISOLATED: S.QUARANTINED,
         T.REJECTED: S.REJECTED,
         T.LOST: S.ENDED,
@@ -40,7 +40,7 @@ EXPECTED: dict[SessionState, dict[SessionTrigger, SessionState]] = {
         T.VIOLATION: S.QUARANTINED,
         T.LOST: S.ENDED,
     },
-    S.RECONCILING: {T.MORE_BACKLOG: S.ADMITTED, T.IN_EFFECT: S.LIVE, T.LOST: S.ENDED},
+    S.RECONCILING: {T.MORE_BACKLOG: S.ADMITTED, T.BACKLOG_APPLIED: S.LIVE, T.LOST: S.ENDED},
     S.LIVE: {T.LOST: S.ENDED},
     S.QUARANTINED: {T.RELEASED: S.ENDED, T.LOST: S.ENDED},
     S.DEFERRED: {},
@@ -70,7 +70,7 @@ def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog()
         for (before, step), transition in TRANSITIONS.items()
         if transition.to is S.LIVE and before is not S.LIVE
     }
-    assert ways == {(S.CHALLENGED, T.PROVED_IN_SYNC), (S.RECONCILING, T.IN_EFFECT)}
+    assert ways == {(S.CHALLENGED, T.PROVED_IN_SYNC), (S.RECONCILING, T.BACKLOG_APPLIED)}
     assert frozenset({S.LIVE, S.QUARANTINED}) == UNLOCKED_STATES
 
 

@@ -388,7 +388,7 @@ def test_search_and_urgency_follow_from_other_fields(text: str, equal: str) -> N
         ("colour = red", "position 1: unknown field 'colour'; valid fields are "),
         ("a=1", "valid fields are attestation, attested_until, battery, compliance, "),
         ("mode = GREEN", "position 8: expected one of UNSPECIFIED, LIVE, DELAYED, "),
-        ("score > much", "position 9: expected a number after >, not 'much'"),
+        ("score > much", "position 9: expected a number after >, got 'much'"),
         (
             "create_time > yesterday",
             "position 15: expected a timestamp such as 2026-02-27T03:45:00Z",
@@ -399,7 +399,7 @@ def test_search_and_urgency_follow_from_other_fields(text: str, equal: str) -> N
         ("unconfirmed = maybe", "expected true or false"),
         (
             "unconfirmed > true",
-            "position 1: unconfirmed is true or false: it is compared by =, !=, :",
+            "position 1: operator > is not supported for unconfirmed, which is a boolean (supported: =, !=, :)",
         ),
         (
             "tags = lab",

@@ -116,11 +116,11 @@ def test_length_terms_and_depth_are_bounded() -> None:
     with pytest.raises(InvalidWrite, match="filter is too long"):
         parse_filter("a" * (MAX_FILTER_BYTES + 1))
     parse_filter(" ".join(["a"] * MAX_COMPARISONS))
-    with pytest.raises(InvalidWrite, match="more than 64 comparisons"):
+    with pytest.raises(InvalidWrite, match=r"too many comparisons \(limit 64\)"):
         parse_filter(" ".join(["a"] * (MAX_COMPARISONS + 1)))
     parse_filter("(" * MAX_DEPTH + "a" + ")" * MAX_DEPTH)
     for opening in ("(", "-", "NOT "):
-        with pytest.raises(InvalidWrite, match="deeper"):
+        with pytest.raises(InvalidWrite, match="nested too deeply"):
             parse_filter(opening * (MAX_DEPTH + 1) + "a" + ")" * (MAX_DEPTH + 1))
 
 

@@ -77,7 +77,7 @@ def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: rand
                 [spelled["governing_policy"].index(each.governing_policy) for each in nodes]
             ),
         }
-        totals.count_many(domains, values, spelled, by, whole=False)
+        totals.count_many(domains, values, spelled, by, count_nodes=False)
     held[:] = [(domain, each) for (domain, _), each in zip(held, changed, strict=True)]
 
 

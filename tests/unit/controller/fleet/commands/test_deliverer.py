@@ -12,9 +12,16 @@ from controller.fleet.commands.deliverer import (
     PERMISSION_RECHECK_MS,
     RESEND_AFTER_RELINK_MS,
     AcknowledgeAnswer,
+    Answered,
+    CancelSeen,
+    CommandSeen,
     Deliverer,
+    DelivererInput,
     Effect,
+    LinkClosed,
+    LinkOpened,
     RecordDelivery,
+    RecordedDelivery,
     SendCancel,
     SendCommand,
 )
@@ -24,15 +31,6 @@ from controller.fleet.commands.delivery import (
     DeliveryState,
     DeliveryTarget,
     Semantics,
-)
-from controller.fleet.commands.inputs import (
-    Answered,
-    CancelSeen,
-    CommandSeen,
-    DelivererInput,
-    LinkClosed,
-    LinkOpened,
-    RecordedDelivery,
 )
 from controller.fleet.commands.messages import CommandForNodes
 from souverix.v1 import command_pb2

@@ -112,7 +112,7 @@ def test_targets_that_say_nothing_or_two_things_are_refused(root: MemoryControll
 def test_a_command_has_at_most_so_many_targets(root: MemoryController) -> None:
     root.declare("big", ROOT)
     create(root, "big", *(f"b{i}" for i in range(MAX_TARGETS + 1)))
-    with pytest.raises(InvalidWrite, match="at most 10000"):
+    with pytest.raises(InvalidWrite, match="limit 10000"):
         resolve_targets(root.state, ROOT, within("big"))
 
 

@@ -10,8 +10,15 @@ from hypothesis import strategies as st
 
 from controller.fleet.commands import deliverer, window
 from controller.fleet.commands.deliverer import (
+    Answered,
+    CancelSeen,
+    CommandSeen,
     Deliverer,
+    DelivererInput,
+    LinkClosed,
+    LinkOpened,
     RecordDelivery,
+    RecordedDelivery,
     SendCommand,
 )
 from controller.fleet.commands.delivery import (
@@ -20,15 +27,6 @@ from controller.fleet.commands.delivery import (
     DeliveryState,
     DeliveryTarget,
     Semantics,
-)
-from controller.fleet.commands.inputs import (
-    Answered,
-    CancelSeen,
-    CommandSeen,
-    DelivererInput,
-    LinkClosed,
-    LinkOpened,
-    RecordedDelivery,
 )
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.window import MAX_HOLD_MS, MAX_SLOTS

@@ -15,9 +15,9 @@ LIMITS = Thresholds(autonomous_after_s=10.0, disconnected_after_s=60.0, rtt_sett
 
 NOTHING = {
     "linked_at": math.nan,
-    "left_at": math.nan,
+    "disconnected_at": math.nan,
     "last_seen": math.nan,
-    "turned_at": math.nan,
+    "rtt_crossed_at": math.nan,
     "rtt": math.nan,
     "interval": math.nan,
     "expected_at": math.nan,
@@ -43,19 +43,19 @@ def test_a_node_that_was_never_heard_becomes_nothing(mode: Mode) -> None:
 @pytest.mark.parametrize(
     ("measured", "before_s", "at_s", "evidence"),
     [
-        ({"mode": Mode.LIVE, "left_at": 0.0}, 9.9, 10.0, LinkEvidence.LOST),
+        ({"mode": Mode.LIVE, "disconnected_at": 0.0}, 9.9, 10.0, LinkEvidence.LOST),
         (
             {"mode": Mode.EDGE_CACHED, "linked_at": 0.0, "expected_at": 0.0},
             59.9,
             60.0,
-            LinkEvidence.VISIT_LASTS,
+            LinkEvidence.CONNECTION_PROLONGED,
         ),
         ({"mode": Mode.AUTONOMOUS, "last_seen": 0.0}, 59.9, 60.0, LinkEvidence.SILENT_TOO_LONG),
         (
             {"mode": Mode.EDGE_CACHED, "expected_at": 30.0, "overdue_at": 60.0, "interval": 30.0},
             59.9,
             60.0,
-            LinkEvidence.VISIT_OVERDUE,
+            LinkEvidence.CONNECTION_OVERDUE,
         ),
     ],
 )

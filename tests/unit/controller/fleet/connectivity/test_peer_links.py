@@ -23,7 +23,7 @@ CHILD = "edge-zone-a1-control"
 
 EXPECTED = {
     (UP, E.LOST): DOWN,
-    (DOWN, E.VISITED): DOWN,
+    (DOWN, E.BRIEF_CONTACT): DOWN,
     (DOWN, E.IN_SYNC): UP,
     **{(state, E.SYNCED): SCHEDULED for state in PeerLinkState},
     (SCHEDULED, E.IN_SYNC): UP,

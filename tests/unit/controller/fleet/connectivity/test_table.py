@@ -377,14 +377,18 @@ class Model:
         if transition is None:
             return
         self.mode, self.turned_s = transition.to, None
-        if evidence in (LinkEvidence.VISITS, LinkEvidence.VISIT_LASTS, LinkEvidence.STOPPED):
+        if evidence in (
+            LinkEvidence.LINKED_ON_SCHEDULE,
+            LinkEvidence.CONNECTION_PROLONGED,
+            LinkEvidence.STOPPED,
+        ):
             self.expected_s = None
         self.history.append((transition.to, now_s))
 
     def link(self, now_s: float, visits: bool) -> None:
         self.linked_s, self.left_s, self.seen_s, self.turned_s = now_s, None, now_s, None
         self.expected_s = self.expected_s if visits else None
-        self.move(LinkEvidence.VISITS if visits else LinkEvidence.LINKED, now_s)
+        self.move(LinkEvidence.LINKED_ON_SCHEDULE if visits else LinkEvidence.LINKED, now_s)
 
     def hear(self, rtt_s: float, now_s: float) -> None:
         self.seen_s = now_s
@@ -397,7 +401,7 @@ class Model:
             self.move(LinkEvidence.STOPPED, now_s)
         elif self.mode is Mode.EDGE_CACHED:
             self.expected_s = now_s + INTERVAL_S
-            self.move(LinkEvidence.VISIT_OVER, now_s)
+            self.move(LinkEvidence.CONNECTION_FINISHED, now_s)
 
     def sweep(self, now_s: float) -> None:
         if self.linked_s is None:
@@ -414,7 +418,7 @@ class Model:
                 self.move(LinkEvidence.LOST, now_s)
         elif self.mode is Mode.EDGE_CACHED:
             if self.expected_s is not None and now_s >= self.expected_s + (INTERVAL_S + connect_s):
-                self.move(LinkEvidence.VISIT_OVERDUE, now_s)
+                self.move(LinkEvidence.CONNECTION_OVERDUE, now_s)
         elif self.mode is Mode.AUTONOMOUS and silent_s >= LIMITS.disconnected_after_s:
             self.move(LinkEvidence.SILENT_TOO_LONG, now_s)
 
@@ -422,7 +426,7 @@ class Model:
         assert self.linked_s is not None
         if self.mode is Mode.EDGE_CACHED:
             if self.expected_s is not None and now_s - self.linked_s >= LIMITS.steady_after_s:
-                self.move(LinkEvidence.VISIT_LASTS, now_s)
+                self.move(LinkEvidence.CONNECTION_PROLONGED, now_s)
             return
         rtt_s = self.rtt_s if self.rtt_s is not None else math.nan
         long = self.mode is Mode.LIVE and rtt_s > LIMITS.delayed_rtt_s
