@@ -32,7 +32,7 @@ class RevocationCheck:
             identity.principal,
             client.began_s,
             client.renewed_from,
-            ever=has_expired,
+            include_expired=has_expired,
         )
         if entry is not None:
             is_direct = any(entry.key in certificate.keys for certificate in client.issued_chain)

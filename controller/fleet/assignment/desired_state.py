@@ -118,7 +118,7 @@ class DesiredStates:
         if names is None or assigned.blocker:
             return MaintainedState(_NOTHING)
         steps = open_steps(assigned.record)
-        verdict = self._check_change(assigned, now_ms, has_begun=bool(steps))
+        verdict = self._check_change(assigned, now_ms, has_started=bool(steps))
         until_ms = verdict.until_ms
         if verdict.reasons:
             until_ms = until_ms or now_ms + RECHECK_MS
@@ -225,7 +225,7 @@ class DesiredStates:
         node: AssignedNode,
         now_ms: int,
         *,
-        has_begun: bool = False,
+        has_started: bool = False,
         obeys_windows: bool = True,
     ) -> ChangeVerdict:
         # Constraints apply immediately, so they come from the desired state.
@@ -236,7 +236,7 @@ class DesiredStates:
             node.desired,
             now_ms,
             self._domain(node.domain).levels,
-            has_begun=has_begun,
+            has_started=has_started,
             obeys_windows=obeys_windows,
         )
 

@@ -90,7 +90,7 @@ def build_next_record(
     expected: EffectiveAttestationPolicy,
     now_ms: int,
     verifier: str,
-    demand_ms: int | None,
+    trigger_ms: int | None,
 ) -> attestation_pb2.NodeAttestation | None:
     """Builds a node's next attestation record, or returns None if there is nothing new to record.
 
@@ -114,8 +114,8 @@ def build_next_record(
     entry.verifier = verifier
     if verdict.statement is not None:
         _fill_statement(entry, verdict.statement, now_ms)
-        if demand_ms is not None:
-            entry.trigger_time.FromMilliseconds(demand_ms)
+        if trigger_ms is not None:
+            entry.trigger_time.FromMilliseconds(trigger_ms)
     if verdict.evidence in _CONCLUSIVE:
         _fill_findings(entry, verdict)
     if verdict.evidence is AttestationEvidence.HOLDS:
@@ -139,7 +139,7 @@ def build_next_record(
             entry.transition_time.FromMilliseconds(now_ms)
         entry.state = int(new_state)  # type: ignore[assignment]
         entry.reason = _verdict_reason(verdict)
-    is_answer = verdict.statement is not None and demand_ms is not None
+    is_answer = verdict.statement is not None and trigger_ms is not None
     has_new_measurements = entry.measurements_digest != old_entry.measurements_digest
     if (
         has_changed

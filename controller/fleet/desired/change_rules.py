@@ -115,7 +115,7 @@ def check_change_allowed(
     now_ms: int,
     domain_levels: Iterable[ConstraintLevel] | None = None,
     *,
-    has_begun: bool = False,
+    has_started: bool = False,
     obeys_windows: bool = True,
 ) -> ChangeVerdict:
     """Checks whether a change to a node may start.
@@ -139,7 +139,7 @@ def check_change_allowed(
     ]
     levels = levels if obeys_windows else without_windows(levels)
     report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
-    update_s = 1 if has_begun else estimate_update_s(report)
+    update_s = 1 if has_started else estimate_update_s(report)
     reasons = [
         reason
         for level in levels

@@ -130,7 +130,7 @@ IssueCertificate = Callable[[Kind], bytes]
 
 def admit(
     facts: Facts,
-    newcomer: TokenApplicant,
+    applicant: TokenApplicant,
     own_domain: str,
     now_ms: int,
     pending: int,
@@ -153,39 +153,39 @@ def admit(
         EnrollmentRejected: If the token, name or key is unacceptable, or the enrollment was rejected or has expired.
         QueueFull: If too many enrollments are awaiting approval.
     """
-    presented_token = newcomer.token
+    presented_token = applicant.token
     token = tokens.authenticate_token(facts, presented_token, own_domain, *KINDS)
-    if token.spec.node and token.spec.node != newcomer.node:
+    if token.spec.node and token.spec.node != applicant.node:
         raise EnrollmentRejected(
             "ENROLLMENT_NODE_MISMATCH",
-            f"the token is for node {token.spec.node}, but this machine requested the name {newcomer.node}",
-            subject=f"nodes/{newcomer.node}",
+            f"the token is for node {token.spec.node}, but this machine requested the name {applicant.node}",
+            subject=f"nodes/{applicant.node}",
         )
-    if newcomer.is_relay and token.spec.kind != enrollment_pb2.ENROLLMENT_KIND_RELAY:
+    if applicant.is_relay and token.spec.kind != enrollment_pb2.ENROLLMENT_KIND_RELAY:
         raise EnrollmentRejected(
             "ENROLLMENT_NOT_FOR_A_RELAY",
-            f"the token is for a node, but {newcomer.node} is a relay; create a relay token with "
-            f"`souverixctl create token --relay --node {newcomer.node}`",
-            subject=f"nodes/{newcomer.node}",
+            f"the token is for a node, but {applicant.node} is a relay; create a relay token with "
+            f"`souverixctl create token --relay --node {applicant.node}`",
+            subject=f"nodes/{applicant.node}",
         )
-    check_not_reserved(newcomer.node)
-    existing_record: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
+    check_not_reserved(applicant.node)
+    existing_record: Record | None = ENROLLMENT.read(facts, own_domain, applicant.subject)
     if existing_record is not None and (existing_record.token, existing_record.key_hash) == (
         presented_token.id,
-        newcomer.key_hash,
+        applicant.key_hash,
     ):
         if not existing_record.certificate:
-            _check_software_key_allowed(facts, token, newcomer)
+            _check_software_key_allowed(facts, token, applicant)
             # An operator or another machine may have created the node while this machine waited.
-            if not token.spec.node and subject_domains(facts, f"nodes/{newcomer.node}"):
-                raise name_taken_error(newcomer.node)
-        return _admit_repeated(existing_record, newcomer, now_ms, issue_certificate)
+            if not token.spec.node and subject_domains(facts, f"nodes/{applicant.node}"):
+                raise name_taken_error(applicant.node)
+        return _admit_repeated(existing_record, applicant, now_ms, issue_certificate)
     if tokens.is_used_up(token):
         raise tokens.used_up_error(token, presented_token)
     tokens.check_active(token, presented_token, now_ms)
-    _check_software_key_allowed(facts, token, newcomer)
+    _check_software_key_allowed(facts, token, applicant)
     if not token.spec.node:
-        _check_name_is_free(facts, newcomer, existing_record, now_ms)
+        _check_name_is_free(facts, applicant, existing_record, now_ms)
     needs_approval = token.spec.needs_approval or not (token.spec.node or is_open)
     if needs_approval and pending >= MAX_PENDING:
         raise QueueFull(
@@ -197,8 +197,8 @@ def admit(
         kind=token.spec.kind,
         token=presented_token.id,
         node_spec=tokens.token_node_spec(token),
-        key_hash=newcomer.key_hash,
-        source=newcomer.source,
+        key_hash=applicant.key_hash,
+        source=applicant.source,
         request_time=timestamp(now_ms),
         expire_time=timestamp(now_ms + ENROLLMENT_TTL_MS),
         stage=EnrollmentStage.PENDING if needs_approval else EnrollmentStage.ISSUED,  # type: ignore[arg-type]
@@ -206,7 +206,7 @@ def admit(
     if not needs_approval:
         record.certificate = issue_certificate(KINDS[token.spec.kind])
     return EnrollmentDecision(
-        EnrollmentStage(record.stage), record, tokens.record_use(token, newcomer.node, now_ms)
+        EnrollmentStage(record.stage), record, tokens.record_use(token, applicant.node, now_ms)
     )
 
 

@@ -140,7 +140,7 @@ class Revocations:
         lineage_start_s: int,
         renewed_from: Iterable[bytes] = (),
         *,
-        ever: bool = False,
+        include_expired: bool = False,
     ) -> RevocationEntry | None:
         """Returns the revocation that applies to a client, or None.
 
@@ -153,8 +153,8 @@ class Revocations:
             include_expired: Whether to match expired revocations too. Needed where an expired certificate can still
                 prove an identity.
         """
-        get_entry = self._recorded_entry if ever else self._indexed_entry
-        if not ever:
+        get_entry = self._recorded_entry if include_expired else self._indexed_entry
+        if not include_expired:
             self._refresh()
             if not self._entries:
                 return None
@@ -194,7 +194,7 @@ class Revocations:
         self._refresh()
         return (
             self._last_single_ms.get((domain, principal), 0) > since_ms
-            or self.find((), domain, principal, since_ms // 1000, ever=True) is not None
+            or self.find((), domain, principal, since_ms // 1000, include_expired=True) is not None
         )
 
     def in_force(self, domain: str, subject: str) -> RevocationEntry | None:

@@ -115,7 +115,7 @@ def is_node_revoked(
 
 
 def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
-    """Returns whether a CA, as identified by `node_certificate_issuer`, is withdrawn, revoked, or chains to a revoked CA."""
+    """Returns whether the CA "{domain}/{key hash}" is withdrawn, revoked, or chains to a revoked CA."""
     domain, _, key_hash_hex = issuer.partition("/")
     trust, key_hash = read_domain_trust(facts, domain), bytes.fromhex(key_hash_hex)
     if trust is None:

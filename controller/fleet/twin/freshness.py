@@ -178,7 +178,7 @@ class Freshness:
     def why_unknown(self, domains: Sequence[str]) -> list[str]:
         """Returns a human-readable explanation for each unreachable domain."""
         return [
-            f"{domain} {'is between two syncs' if self.schedules(domain) else 'cannot be reached'}"
+            f"{domain} {'is between scheduled syncs' if self.schedules(domain) else 'cannot be reached'}"
             for domain in self.cut_off(domains)
         ]
 

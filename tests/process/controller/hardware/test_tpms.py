@@ -203,7 +203,7 @@ async def test_strangers_wait_within_bounds_and_take_no_name(
     assert len(site.zone.audited("enrollment.requested")) == 1
     bare = await genuine.claim()
     bare.endorsement_keys[0].ClearField("certificate")
-    await refused(genuine.enroll(claim=bare), "TPMs of unknown manufacturers wait")
+    await refused(genuine.enroll(claim=bare), "TPMs from unknown manufacturers wait")
     assert await genuine.enroll()
     assert genuine.items() == [kinds.ENROLLMENT_PENDING]
     shown = (await site.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest())).enrollments

@@ -162,8 +162,8 @@ def test_what_has_expired_is_given_up_unless_it_was_prolonged() -> None:
     assert index.count(ROOT) == 0
     assert index.find((), ROOT, "node:n1", 1) is None
     assert Revocations(root.state, clock).count(ROOT) == 0
-    assert index.find((), ROOT, "node:n1", 1, ever=True) is not None
-    assert index.find((), ROOT, "node:n1", 5, ever=True) is None
+    assert index.find((), ROOT, "node:n1", 1, include_expired=True) is not None
+    assert index.find((), ROOT, "node:n1", 5, include_expired=True) is None
 
 
 def test_a_clock_that_ran_ahead_for_a_while_takes_no_revocation_back() -> None:
