@@ -232,7 +232,9 @@ class Installation:
             return self.log.checked_settings(self.domain)
 
     def check_log_files(self) -> None:
-        """Raises `LogRequestRejected` if the controller will run in a systemd sandbox that hides a file needed for etcd."""
+        """Raises `LogRequestRejected` if the controller will run in a systemd sandbox that hides a file needed
+        for etcd.
+        """
         if is_service(self.settings_file):
             self.log.check_visible_to_unit()
 

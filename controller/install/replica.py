@@ -157,7 +157,9 @@ def _has_joined(installation: Installation, token: Token) -> bool:
 def _resolve_log_settings(
     token: Token, installation: Installation, member_port: int
 ) -> dict[str, str]:
-    """Returns the `[log]` settings that differ between replicas. Raises `LogRequestRejected` if a required etcd is missing."""
+    """Returns the `[log]` settings that differ between replicas. Raises `LogRequestRejected` if a required etcd
+    is missing.
+    """
     installation.log.check_for_replica()
     if not token.details.runs_etcd:
         return {}
