@@ -20,7 +20,7 @@ from controller.fleet.facts import timestamp
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
 
-#: No BEGAN messages are added to a record above this size, which is reached by some hundred open items. With all
+#: No STARTED messages are added to a record above this size, which is reached by some hundred open items. With all
 #: messages about these, it still fits into a store's request.
 MAX_RECORD_BYTES = 256 * 1024
 
@@ -31,7 +31,7 @@ RESERVED_SHARE = 1 / 8
 class EventType(enum.StrEnum):
     """What happened to an item: the type of a message."""
 
-    BEGAN = "attention.started"
+    STARTED = "attention.started"
     ESCALATED = "attention.escalated"
     ENDED = "attention.ended"
 
@@ -85,7 +85,7 @@ class Announcements:
                 if item.severity > before.severity:
                     yield EventType.ESCALATED, item.id
             elif group is None or item.severity > group.severity:
-                yield EventType.BEGAN, item.id
+                yield EventType.STARTED, item.id
 
     def enqueue(
         self, messages: Sequence[tuple[EventType, attention_pb2.AttentionItem, str]], now_ms: int
@@ -93,7 +93,7 @@ class Announcements:
         """Adds messages, each with its id. Without room for the beginning of an item, that is due again later."""
         size = self.record().ByteSize()
         for event_type, item, message_id in messages:
-            if event_type is EventType.BEGAN and size > _size_limit_for(item):
+            if event_type is EventType.STARTED and size > _size_limit_for(item):
                 continue
             if event_type is EventType.ENDED:
                 del self.open[item.id]
@@ -111,7 +111,7 @@ class Announcements:
     def _drop_undelivered(self, item_id: str) -> bool:
         """Drops the messages about an ended item if the receiver cannot have heard of it. Returns whether it did."""
         unsent = [each for each in self.waiting if each.item.id == item_id]
-        if not unsent or unsent[0].type != EventType.BEGAN or unsent[0].id in self._tried:
+        if not unsent or unsent[0].type != EventType.STARTED or unsent[0].id in self._tried:
             return False
         self.waiting = [each for each in self.waiting if each.item.id != item_id]
         return True

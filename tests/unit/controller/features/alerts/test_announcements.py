@@ -84,7 +84,7 @@ def test_an_item_is_told_when_it_begins_gets_worse_and_ends() -> None:
     messages = Told()
     messages.put(1)
     messages.settle()
-    assert messages.sent() == [(EventType.BEGAN, "nodes/n1")]
+    assert messages.sent() == [(EventType.STARTED, "nodes/n1")]
     messages.put(1, severity=Severity.CRITICAL)
     messages.settle()
     assert messages.sent() == [(EventType.ESCALATED, "nodes/n1")]
@@ -139,13 +139,13 @@ def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
     messages = Told()
     messages.put(1, 2, 3, 4)
     messages.settle()
-    assert messages.sent() == [(EventType.BEGAN, f"domains/{DOMAIN}")]
+    assert messages.sent() == [(EventType.STARTED, f"domains/{DOMAIN}")]
     messages.put(1, 2)
     messages.settle()
     assert messages.sent() == []
     messages.put(1, 5, severity=Severity.CRITICAL)
     messages.settle()
-    assert messages.sent() == [(EventType.BEGAN, "nodes/n1"), (EventType.BEGAN, "nodes/n5")]
+    assert messages.sent() == [(EventType.STARTED, "nodes/n1"), (EventType.STARTED, "nodes/n5")]
     messages.put()
     messages.settle()
     assert sorted(messages.sent()) == [
@@ -164,7 +164,7 @@ def test_what_ended_before_the_receiver_heard_of_it_is_not_told() -> None:
     messages.put()
     messages.settle()
     assert messages.sent() == [
-        (EventType.BEGAN, tried.item.resource),
+        (EventType.STARTED, tried.item.resource),
         (EventType.ENDED, tried.item.resource),
     ]
     assert messages.announced.record() == receivers_pb2.WebhookRecord()
@@ -182,8 +182,8 @@ def test_a_postponed_message_lets_other_items_go_first() -> None:
     messages.settle()
     messages.announced.postpone(first)
     assert messages.sent() == [
-        (EventType.BEGAN, "nodes/n3"),
-        (EventType.BEGAN, first.item.resource),
+        (EventType.STARTED, "nodes/n3"),
+        (EventType.STARTED, first.item.resource),
         (EventType.ENDED, first.item.resource),
     ]
 
@@ -195,12 +195,12 @@ def test_without_room_a_beginning_waits(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(announcements, "MAX_RECORD_BYTES", 10)
     messages.put(1, 2)
     messages.settle()
-    assert messages.sent() == [(EventType.BEGAN, "nodes/n1")]
+    assert messages.sent() == [(EventType.STARTED, "nodes/n1")]
     messages.put(2)
     messages.settle()
     assert messages.sent() == [(EventType.ENDED, "nodes/n1")]
     messages.look()
-    assert messages.sent() == [(EventType.BEGAN, "nodes/n2")]
+    assert messages.sent() == [(EventType.STARTED, "nodes/n2")]
 
 
 def test_a_more_severe_item_gets_through_a_full_record() -> None:
@@ -217,7 +217,7 @@ def test_a_more_severe_item_gets_through_a_full_record() -> None:
         for _ in range(10):  # What was sent leaves room for more.
             announced.enqueue(
                 [
-                    (EventType.BEGAN, each, each.id)
+                    (EventType.STARTED, each, each.id)
                     for each in items
                     if each.id not in announced.open
                 ],

@@ -182,7 +182,7 @@ async def test_a_backlog_in_one_commit_shows_each_step(active: Controller) -> No
     await active.replica.journal().submit(
         lambda p: [p.write("global", NODE, ACTUAL_STATE, e, principal="node:n1") for e in backlog]
     )
-    updates = "BEGAN SUCCEEDED BEGAN ROLLED_BACK BEGAN FAILED BEGAN NO_LONGER_REPORTED"
+    updates = "STARTED SUCCEEDED STARTED ROLLED_BACK STARTED FAILED STARTED NO_LONGER_REPORTED"
     assert await states(active, "UPDATE") == updates
     assert await states(active, "DRIFT") == "DRIFTING IN_SPEC"
     assert (await listed(active, page_size=1)).events == (await listed(active)).events
@@ -202,7 +202,7 @@ async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(
         )
         await active.clock.advance(seconds=1)
         await active.stub.MoveNode(node_pb2.MoveNodeRequest(name=NODE, domain=target))
-    assert await states(active, "UPDATE") == "BEGAN FAILED BEGAN STUCK"
+    assert await states(active, "UPDATE") == "STARTED FAILED STARTED STUCK"
     assert await states(active, "DRIFT") == "IN_SPEC"
     for domain, result in (("global", "FAILED"), ("a1", "STUCK")):
         events = (await listed(active, "UPDATE", domain=domain)).events
