@@ -82,7 +82,7 @@ def test_a_component_is_added_and_removed_in_each_way(site: Site) -> None:
     site.ctl("set", "desired-state", "open", "--updater", "web=")
     addition = site.roll_out("add", *ADD)
     addition.reaches("TAIL", succeeded=1, deferred=1)
-    assert "has not allowed" in addition.do("status", "-o", "json")
+    assert "is not allowed in the [applications]" in addition.do("status", "-o", "json")
     data.touch()
     site.roll_out("add", "--updater", "web=removed", "--version", "web=").reaches(
         "COMPLETED", succeeded=1, unchanged=1

@@ -430,7 +430,7 @@ def test_no_command_brings_unsigned_content_past_the_gate(site: Site, tmp_path: 
     app = request.action.apply_config.components["app"]
     app.target_version, app.payload_digest = "2.0", sha256_digest(unsigned.read_bytes())
     with site.federation.clients(TOP.domain) as controller:
-        with pytest.raises(grpc.RpcError, match="another content"):
+        with pytest.raises(grpc.RpcError, match="does not match the release"):
             controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
         app.payload_digest = signed
         controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)

@@ -359,7 +359,7 @@ async def test_a_command_gets_the_release_of_its_version_and_names_no_other(
     )
     assert (apply.payload_digest, apply.release.digest) == (A, A)
     issue.action.apply_config.components["app"].payload_digest = B
-    assert "another content" in await why(top.stub.IssueCommand(issue))
+    assert "does not match the release" in await why(top.stub.IssueCommand(issue))
 
 
 async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> None:
