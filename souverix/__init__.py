@@ -1,4 +1,4 @@
-"""Everything that Souverix ships besides the controller and its core.
+"""The CLI, node agent, console, Python client and the libraries that they share with the controller.
 
-`v1`, `agent`, `internal` and `etcdrpc` are generated from proto/.
+The packages `v1`, `agent`, `internal` and `etcdrpc` are generated from proto/.
 """

@@ -1,1 +1,1 @@
-"""`souverixctl`, the operators' command line."""
+"""The `souverixctl` command-line tool."""

@@ -1,4 +1,4 @@
-"""Completes the names of resources in a shell. It waits only briefly for the controller, and never shows an error."""
+"""Shell completion for resource names. Lookups use a short timeout and fail silently."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from typing import Any
 import click
 
 from souverix.cli.connection import client_context
-from souverix.cli.global_options import settings_of
+from souverix.cli.global_options import get_global_settings
 from souverix.client import Client, ClientError
 
-#: Longest wait for names, with all addresses of the controller.
+#: Total timeout for a name lookup, across all controller addresses.
 MAX_WAIT_S = 2.0
 #: Maximum number of names to fetch: one page. For nodes, the controller filters by the typed prefix.
 MAX_NAMES = 1000
 
-#: The request that lists each collection, as its module in the contract and its name.
+#: The protobuf module and List request type for each collection.
 LIST_REQUESTS = {
     "artifacts": ("artifact_pb2", "ListArtifactsRequest"),
     "attention": ("attention_pb2", "ListAttentionItemsRequest"),
@@ -42,17 +42,18 @@ LIST_REQUESTS = {
 }
 
 
-#: The form of the names that an option or argument takes, by what the help calls its value.
+#: The resource name pattern for each metavar.
 _PATTERNS = {"DOMAIN": "domains/*", "NODE": "nodes/*"}
 
 
 def add_by_metavar(parameter: click.Parameter) -> None:
     """Adds completion to a parameter whose metavar is DOMAIN or NODE, also as in [DOMAIN|NODE]."""
     words = (parameter.metavar or "").strip("[].").split("|")
-    complete = names(*(_PATTERNS[word] for word in words if word in _PATTERNS))
+    complete = name_completer(*(_PATTERNS[word] for word in words if word in _PATTERNS))
 
     def items(ctx: click.Context, incomplete: str) -> list[Any]:
-        from click.shell_completion import CompletionItem  # Not at the top: only a shell needs it.
+        # Imported lazily: needed only for completion.
+        from click.shell_completion import CompletionItem
 
         return list(map(CompletionItem, complete(ctx, parameter, incomplete)))
 
@@ -60,8 +61,11 @@ def add_by_metavar(parameter: click.Parameter) -> None:
         parameter.shell_complete = items  # type: ignore[method-assign]
 
 
-def names(*patterns: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
-    """Returns click's `shell_complete` for names of these forms, such as "domains/*/policies/*". It offers `d1/p1`."""
+def name_completer(*patterns: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
+    """Returns a click `shell_complete` callback for resource name patterns.
+
+    The callback suggests short names, such as `d1/p1` for the pattern "domains/*/policies/*".
+    """
     collections = [pattern.rpartition("/*")[0].rpartition("/")[2] for pattern in patterns]
 
     def complete(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -82,7 +86,7 @@ def names(*patterns: str) -> Callable[[click.Context, click.Parameter, str], lis
 
 
 def _fetch_names(context: click.Context, collection: str, incomplete: str) -> list[str]:
-    """Returns the short names in a collection. Raises `ClientError`."""
+    """Returns the short names of the resources in a collection. Raises `ClientError`."""
     module, request_type = LIST_REQUESTS[collection]
     request: Any = getattr(import_module(f"souverix.v1.{module}"), request_type)(
         page_size=MAX_NAMES
@@ -91,7 +95,7 @@ def _fetch_names(context: click.Context, collection: str, incomplete: str) -> li
         request.filter = f'id = "{incomplete}*"'
         request.read_mask.paths.append("name")
     settings = replace(
-        client_context(settings_of(context)), timeout_s=MAX_WAIT_S / 2, retry_for_s=0
+        client_context(get_global_settings(context)), timeout_s=MAX_WAIT_S / 2, retry_for_s=0
     )
     with Client(settings) as client:
         reply = client.call(request)

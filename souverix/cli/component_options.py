@@ -1,7 +1,7 @@
-"""The options that set the versions, updaters and configurations of components.
+"""Options that set component versions, updaters and configuration.
 
-Each value names its component, as in `--version sip=2.0` or `--config sip:expires=600`. The name may be omitted where
-only one component is possible.
+Each value starts with a component name, as in `--version sip=2.0` or `--config sip:expires=600`. The name may be
+omitted if it is unambiguous.
 """
 
 from __future__ import annotations
@@ -29,20 +29,21 @@ from souverix.v1 import node_pb2, policy_pb2
 config_options = combined(
     option(
         "--config-file [NAME=]FILE",
-        "The component's whole configuration, in YAML or JSON; - is stdin. Repeatable.",
+        "YAML or JSON file with the component's complete configuration, or - for stdin. Repeatable.",
         "config_files",
         multiple=True,
     ),
     option(
         "--config [NAME:]KEY=VALUE",
-        "One configuration value, such as sip:log.level=debug. VALUE is parsed as JSON, or else taken as a string."
-        " Repeatable.",
+        "Set a configuration value, such as sip:log.level=debug. VALUE is parsed as JSON if "
+        "possible, and is otherwise a string. Repeatable.",
         "assignments",
         multiple=True,
     ),
     option(
         "--secret [NAME:]KEY=FILE",
-        "One secret configuration value, read from FILE and encrypted before it is sent; - is stdin. Repeatable.",
+        "Set a secret configuration value from FILE, or - for stdin. The value is encrypted before "
+        "it is sent. Repeatable.",
         "secrets",
         multiple=True,
         type=read_secret,
@@ -53,30 +54,30 @@ config_options = combined(
 declaration_options = combined(
     option(
         "--version [NAME=]VERSION",
-        "Version of the component NAME, such as sip=2.1.0; sip= stops declaring a version. You can omit the name, also"
-        " in the configuration options, if only one component is possible. Repeatable.",
+        "Desired version of component NAME, such as sip=2.1.0; use sip= to unset it. If there is "
+        "only one component, you can omit NAME here and in the configuration options. Repeatable.",
         "versions",
         multiple=True,
     ),
     option(
         "--updater NAME=UPDATER",
-        "Install a component, such as redis=systemd. redis=removed uninstalls it, and redis=purged also deletes its"
-        " data. Repeatable.",
+        "Install a component with the given updater, such as redis=systemd. Use redis=removed to "
+        "uninstall it, or redis=purged to also delete its data. Repeatable.",
         "updaters",
         multiple=True,
     ),
     config_options,
     option(
         "--unset-config [NAME:]KEY",
-        "Stop declaring a configuration value, so that it is inherited again. To remove an inherited value, use"
-        " --config NAME:KEY=null. Repeatable.",
+        "Unset a configuration value, so that the inherited value applies again. To remove an "
+        "inherited value, use --config NAME:KEY=null. Repeatable.",
         "unset_keys",
         multiple=True,
     ),
     option(
         "--config-mode",
-        "Whether the configurations are merged into the inherited ones by key, or replace them. Default: the current"
-        " mode, which is initially merge.",
+        "Whether to merge the configuration into the inherited configuration or replace it. Default: "
+        "the current mode, initially merge.",
         "configuration_mode",
         type=click.Choice(["merge", "replace"]),
     ),
@@ -87,8 +88,8 @@ COMPONENT_FIELDS = {"versions": "target_version", "updaters": "updater"}
 
 
 @dataclass
-class _Edit:
-    """The option values for one component, without its name."""
+class _ComponentEdit:
+    """The option values that apply to one component."""
 
     fields: dict[str, str] = field(default_factory=dict)
     config_file: str | None = None
@@ -98,14 +99,14 @@ class _Edit:
 
 
 class ComponentEdits:
-    """The component options of one command line. The instance is false if none was given.
+    """The component options on a command line. An instance is falsy if no such option was given.
 
     `encrypt` encrypts secret values. Raises `BadInput` and `FilesUnusable`.
     """
 
     def __init__(self, option_values: Mapping[str, Any], encrypt: Encrypt) -> None:
         self._option_values, self._encrypt = option_values, encrypt
-        self._edits = _parse(option_values, default_name="")
+        self._edits = _group_by_component(option_values, default_name="")
         # A write may be retried, and stdin or a pipe can be read only once.
         self._files = {
             path: read_configuration(path, encrypt)
@@ -121,55 +122,61 @@ class ComponentEdits:
         spec: policy_pb2.PolicySpec | node_pb2.DesiredState,
         find_components: Callable[[], Collection[str]],
     ) -> None:
-        """Edits the components of `spec`, and drops those that no longer declare anything.
+        """Applies the edits to the components in `spec`, and removes components that end up empty.
 
-        `find_components` returns the components that a value without a name could refer to. It is called only if there
-        is such a value. Raises `BadInput`.
+        `find_components` returns the candidates for option values that omit the component name, and is called only if
+        there is such a value. Raises `BadInput`.
         """
         edits = self._edits
         if "" in edits:
-            name = _only_component({*find_components(), *edits} - {""})
-            edits = _parse(self._option_values, default_name=name)
+            name = _require_single_component({*find_components(), *edits} - {""})
+            edits = _group_by_component(self._option_values, default_name=name)
         for name, edit in edits.items():
             self._apply(edit, name, spec.components[name])
             if not spec.components[name].ByteSize():
                 del spec.components[name]
 
-    def _apply(self, edit: _Edit, name: str, component: node_pb2.ComponentSpec) -> None:
+    def _apply(self, edit: _ComponentEdit, name: str, component: node_pb2.ComponentSpec) -> None:
         for field_name, value in edit.fields.items():
             setattr(component, field_name, value)
         if edit.config_file is not None:
             component.configuration.CopyFrom(self._files[edit.config_file])
         if edit.unset_keys and not component.HasField("configuration"):
             raise BadInput(
-                f"cannot unset {edit.unset_keys[0]}: no configuration of {name} is declared here",
-                f"check the name; to remove an inherited value, use --config {name}:{edit.unset_keys[0]}=null",
+                f"cannot unset {edit.unset_keys[0]}: this resource has no configuration for component {name}",
+                "check the component name; to remove an inherited value, use --config "
+                f"{name}:{edit.unset_keys[0]}=null",
             )
         edit_configuration(
             component.configuration, edit.assignments, edit.secrets, self._encrypt, edit.unset_keys
         )
 
 
-def reported_components(session: Session, **selection: Any) -> set[str]:
-    """Returns the components that nodes report. `selection` holds fields of `CountNodesRequest`. Raises `Refused`."""
+def fetch_reported_components(session: Session, **selection: Any) -> set[str]:
+    """Returns the names of the components that the selected nodes report.
+
+    `selection` contains `CountNodesRequest` fields. Raises `Refused`.
+    """
     reply = session.connection.call(node_pb2.CountNodesRequest(group_by="components", **selection))
     return {group.value for group in reply.groups if group.value}
 
 
-def components_of(node: node_pb2.Node) -> set[str]:
-    """Returns the components that a node reports or should run."""
+def node_component_names(node: node_pb2.Node) -> set[str]:
+    """Returns the names of the components in a node's desired or actual state."""
     return {
         *node.desired_state.components,
         *node.effective_desired_state.desired_state.components,
-        *(each.name for each in node.actual_state.components),
+        *(component.name for component in node.actual_state.components),
     }
 
 
-def _parse(option_values: Mapping[str, Any], default_name: str) -> dict[str, _Edit]:
+def _group_by_component(
+    option_values: Mapping[str, Any], default_name: str
+) -> dict[str, _ComponentEdit]:
     """Groups the option values by component."""
-    edits: dict[str, _Edit] = defaultdict(_Edit)
+    edits: dict[str, _ComponentEdit] = defaultdict(_ComponentEdit)
 
-    def split(text: str, separator: str) -> tuple[_Edit, str]:
+    def split(text: str, separator: str) -> tuple[_ComponentEdit, str]:
         name, found, rest = text.partition(separator)
         # A separator can also be part of a path, as in ./a=b.yaml, or of a value, as in url=sip:host.
         if not found or "/" in name or "=" in name:
@@ -185,8 +192,8 @@ def _parse(option_values: Mapping[str, Any], default_name: str) -> dict[str, _Ed
         edit, path = split(text, "=")
         if edit.config_file is not None:
             raise BadInput(
-                f"{edit.config_file} and {path} are given for the same component",
-                "give one --config-file NAME=FILE per component",
+                f"multiple configuration files for the same component: {edit.config_file} and {path}",
+                "specify one --config-file NAME=FILE per component",
             )
         edit.config_file = path
     for text in option_values.get("assignments", ()):
@@ -201,16 +208,16 @@ def _parse(option_values: Mapping[str, Any], default_name: str) -> dict[str, _Ed
     return edits
 
 
-def _only_component(candidates: Collection[str]) -> str:
+def _require_single_component(candidates: Collection[str]) -> str:
     if len(candidates) == 1:
         return next(iter(candidates))
     reason = (
         f"it could be {' or '.join(sorted(candidates))}"
         if candidates
-        else "none is declared here or reported by the selected nodes"
+        else "no component is declared in this resource or reported by the selected nodes"
     )
     example = min(candidates, default="NAME")
     raise BadInput(
-        f"an option does not name its component, and {reason}",
-        f"add the name, as in --version {example}=2.0 or --config {example}:KEY=VALUE",
+        f"cannot infer the component name: {reason}",
+        f"specify the component, as in --version {example}=2.0 or --config {example}:KEY=VALUE",
     )

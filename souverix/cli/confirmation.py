@@ -1,4 +1,4 @@
-"""Says how many nodes a command changes, and asks before it changes many."""
+"""Counts the nodes that a command affects, and asks for confirmation before large changes."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from souverix.settings.options import option
 from souverix.v1 import domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_LIVE
 
-#: A command asks before it changes more nodes than this.
-FEW_NODES = 10
+#: Changes that affect more nodes than this require confirmation.
+MAX_NODES_WITHOUT_PROMPT = 10
 
 yes_option = option(
     "-y --yes",
-    f"Do not ask. Without a terminal, this is required to change more than {FEW_NODES} nodes.",
+    f"Skip the confirmation prompt. Required to change more than {MAX_NODES_WITHOUT_PROMPT} nodes non-interactively.",
 )
 
 
 @dataclass(frozen=True)
 class Subtree:
-    """The nodes in and below a domain that match a filter. An empty filter matches all."""
+    """The nodes in a domain and its subdomains that match a filter. An empty filter matches all nodes."""
 
     domain: str
     filter: str = ""
@@ -45,16 +45,16 @@ class Subtree:
         reply = session.connection.call(request)
         if reply.HasField("as_of_time"):
             return reply.total.node_count
-        # A controller below has sent no event yet. If it is linked, it has none.
+        # A downstream controller has not sent any events yet. If it is connected, it has none to send.
         domains = domain_pb2.ListDomainsRequest(domain=self.domain, include_subtree=True)
         is_known = all(
-            each.HasField("as_of_time") or each.controller_mode == CONNECTIVITY_MODE_LIVE
-            for each in session.connection.fetch_all(domains).domains
+            domain.HasField("as_of_time") or domain.controller_mode == CONNECTIVITY_MODE_LIVE
+            for domain in session.connection.fetch_all(domains).domains
         )
         return reply.total.node_count if is_known else None
 
     def names(self, session: Session) -> set[str]:
-        """Returns the full names of the nodes that the controller knows. Raises `Refused`."""
+        """Returns the resource names of the matching nodes known to the controller. Raises `Refused`."""
         request = node_pb2.ListNodesRequest(
             include_subtree=True,
             read_mask={"paths": ["name"]},
@@ -66,19 +66,19 @@ class Subtree:
 
 
 def any_of(filters: Iterable[str]) -> str:
-    """Returns the filter of the nodes that match at least one of some filters."""
+    """Joins node filters with OR. An empty filter matches all nodes, and so makes the result empty."""
     distinct = sorted(set(filters))
-    return "" if "" in distinct else " OR ".join(f"({each})" for each in distinct)
+    return "" if "" in distinct else " OR ".join(f"({expression})" for expression in distinct)
 
 
 def confirm(session: Session, node_count: int | None, option_values: Mapping[str, Any]) -> None:
-    """Asks before a change of many nodes, unless --yes or --dry-run is given.
+    """Asks for confirmation before a change to many nodes, unless --yes or --dry-run is set.
 
-    `node_count` is the most nodes that it can change, or None if that is unknown. Raises `click.Abort` if the answer
-    is no, and `BadInput` if there is no terminal to ask on.
+    `node_count` is the maximum number of affected nodes, or None if unknown. Raises `click.Abort` if the user declines,
+    and `BadInput` if stdin is not a terminal.
     """
     session.changed_node_count = node_count
-    if node_count is not None and node_count <= FEW_NODES:
+    if node_count is not None and node_count <= MAX_NODES_WITHOUT_PROMPT:
         return
     nodes = (
         "an unknown number of nodes"
@@ -91,8 +91,9 @@ def confirm(session: Session, node_count: int | None, option_values: Mapping[str
         click.confirm(f"This changes {nodes}. Continue?", abort=True, err=True)
     else:
         raise BadInput(
-            f"this would change {nodes}, and there is no terminal to ask on; nothing was changed",
-            "add --yes to confirm it",
+            f"this would change {nodes} and requires confirmation, but stdin is not a terminal; "
+            "nothing was changed",
+            "add --yes to confirm",
         )
 
 

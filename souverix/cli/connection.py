@@ -1,4 +1,4 @@
-"""The client of a run, and its context from the global options."""
+"""The CLI's API client, configured from the global options."""
 
 from __future__ import annotations
 
@@ -15,23 +15,27 @@ from souverix.client.contexts import resolve_context
 
 Result = TypeVar("Result")
 
-# For how long a call is repeated while no replica answers: an operator should not wait long.
+# How long to retry while no replica responds. Kept short because a user is waiting.
 RETRY_FOR_S = 2.0
 
 
 def client_context(settings: ChainMap[str, Any]) -> Context:
-    """Returns the context for the global options. The client adds the environment and the file. Raises `BadInput`."""
+    """Builds the client context from the global options, environment and contexts file. Raises `BadInput`."""
     resolved = resolve_context(settings.maps[0].get("context", ""), context_fields(settings))
     return Context(**{"retry_for_s": RETRY_FOR_S, **resolved})
 
 
 def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
-    """Returns the fields of a context that were given as options. Raises `BadInput` for an invalid --timeout."""
-    typed = settings.maps[0]
-    values = {field.name: typed[field.name] for field in fields(Context) if field.name in typed}
-    values.pop("traceparent", None)  # It belongs to one run: see `Session.trace`.
-    if "timeout" in typed:
-        values["timeout_s"] = seconds_of(parse_duration(typed["timeout"]))
+    """Returns the context fields that were set on the command line. Raises `BadInput` for an invalid --timeout."""
+    command_line = settings.maps[0]
+    values = {
+        field.name: command_line[field.name]
+        for field in fields(Context)
+        if field.name in command_line
+    }
+    values.pop("traceparent", None)  # Specific to one invocation; see `Session.trace`.
+    if "timeout" in command_line:
+        values["timeout_s"] = seconds_of(parse_duration(command_line["timeout"]))
     return values
 
 
@@ -41,17 +45,17 @@ def conflict_notices(request: Any, reply: Any) -> list[str]:
         return []
     verb = "closed" if reply.receipt.domain else "would close"
     return [
-        f"this write {verb} conflict {each.name.removeprefix('conflicts/')} of {each.resource}, without merging the"
+        f"this write {verb} conflict {conflict.name.removeprefix('conflicts/')} of {conflict.resource}, without merging the"
         " losing side's changes"
-        for each in reply.receipt.closed_conflicts
-        if each.name != getattr(request, "name", "")
+        for conflict in reply.receipt.closed_conflicts
+        if conflict.name != getattr(request, "name", "")
     ]
 
 
 class Connection(Client):
-    """The client of a run. It warns of closed conflicts, and remembers a write that was not durable in time."""
+    """An API client that warns about closed conflicts and records writes that time out waiting for durability."""
 
-    #: The first write that did not become durable in time at the domain for which the caller waited.
+    #: The error for the first write whose --wait-durable timed out.
     late_write: WaitedTooLong | None = None
 
     def __init__(self, context: Context, output: Output) -> None:
@@ -65,7 +69,7 @@ class Connection(Client):
             self._output.warn(notice)
         durable_at = getattr(request, "durable_at", "")
         receipt: Any = getattr(reply, "receipt", None)
-        # A write that was only validated has a receipt without a domain.
+        # The receipt of a dry run has no domain.
         if (
             durable_at
             and receipt.domain
@@ -73,10 +77,11 @@ class Connection(Client):
             and not self.late_write
         ):
             self.late_write = WaitedTooLong(
-                f"the write is valid, but not yet known to be durable at {durable_at}; it is durable at:"
-                f" {', '.join(receipt.durable_at) or 'no known domain'}",
-                "it arrives there by itself when the links are up, unless `souverixctl get attention` shows a"
-                " name-collision of its domain; to wait for it, repeat the command with --request-id"
-                f" {getattr(request, 'request_id', '')} and a longer --timeout; the write is not made twice",
+                f"the write was committed, but is not yet known to be durable at {durable_at}; it is "
+                f"durable at: {', '.join(receipt.durable_at) or 'no known domain'}",
+                "the write replicates automatically once the links are up, unless `souverixctl get "
+                "attention` shows a name-collision for its domain; to keep waiting, rerun the "
+                f"command with --request-id {getattr(request, 'request_id', '')} and a longer "
+                "--timeout; the write will not be applied twice",
             )
         return reply

@@ -18,31 +18,37 @@ from souverix.cli.output.json_yaml import read_document_text, read_documents_tex
 from souverix.client.errors import BadInput
 from souverix.trust.bounded_files import read_bounded
 
-# Controllers refuse events above 1 MiB, so a larger file cannot be a valid document.
+# Controllers reject events larger than 1 MiB, so a file beyond this limit cannot be a valid document.
 MAX_INPUT_BYTES = 4 * 1024 * 1024
 
 Resource = TypeVar("Resource", bound=Message)
 
 
-#: Encrypts the value of the field with these names. Raises BadInput.
+#: A function that encrypts a secret, given its plaintext and field path. Raises BadInput.
 Encrypt = Callable[[str, tuple[str, ...]], str]
 
 
-def refuse_secret(text: str, names: tuple[str, ...]) -> str:
-    """The `Encrypt` for documents that are neither for one node nor for one domain. Always raises BadInput."""
+def reject_secret(text: str, names: tuple[str, ...]) -> str:
+    """The `Encrypt` function for documents without a single target node or domain. Always raises BadInput."""
     raise BadInput(
-        f"{'.'.join(names)} is secret, and it is not known here for which node or domain to encrypt it",
+        f"cannot encrypt secret {'.'.join(names)}: this command has no single target node or domain",
         "use `souverixctl set desired-state NODE` or `souverixctl set policy DOMAIN/ID`, with --secret NAME:KEY=FILE",
     )
 
 
-def names_in_configuration(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Returns the names of a resource's field from its configuration on. Raises BadInput if it is in none."""
-    for at, name in enumerate(names[:-1]):
-        if name in ("configuration", "document") and names[at - 1 : at] != ("components",):
-            return names[at + 1 :]
+def path_within_configuration(field_path: tuple[str, ...]) -> tuple[str, ...]:
+    """Converts a resource field path to a path relative to the enclosing configuration.
+
+    Raises BadInput if the field is not inside a configuration.
+    """
+    for index, name in enumerate(field_path[:-1]):
+        if name in ("configuration", "document") and field_path[index - 1 : index] != (
+            "components",
+        ):
+            return field_path[index + 1 :]
     raise BadInput(
-        f"{'.'.join(names)} is secret, but is in no configuration", "remove !secret there"
+        f"{'.'.join(field_path)} is marked as secret, but only configuration values can be secret",
+        "remove the !secret tag from this field",
     )
 
 
@@ -50,12 +56,14 @@ def split_assignment(text: str) -> tuple[str, str]:
     """Splits KEY=VALUE. Raises BadInput."""
     key, equals, value = text.partition("=")
     if not equals or not key.strip():
-        raise BadInput(f"{text!r} is not KEY=VALUE", "write it like stir.mode=enforce")
+        raise BadInput(
+            f"invalid value {text!r}: expected KEY=VALUE", "use a value such as stir.mode=enforce"
+        )
     return key.strip(), value
 
 
-def read_configuration(path: str, encrypt: Encrypt = refuse_secret) -> Struct:
-    """Returns the configuration in a file, with its secret values encrypted. Raises `BadInput` and `FilesUnusable`."""
+def read_configuration(path: str, encrypt: Encrypt = reject_secret) -> Struct:
+    """Reads a configuration file and encrypts its secret values. Raises `BadInput` and `FilesUnusable`."""
     struct = Struct()
     parse_into(read_document(path, encrypt), struct, path)
     return struct
@@ -65,7 +73,7 @@ def edit_configuration(
     struct: Struct,
     assignments: Sequence[str],
     secrets: Sequence[tuple[str, str]] = (),
-    encrypt: Encrypt = refuse_secret,
+    encrypt: Encrypt = reject_secret,
     unset_keys: Sequence[str] = (),
 ) -> None:
     """Removes `unset_keys`, then sets the KEY=VALUE `assignments` and the encrypted `secrets`. Raises `BadInput`."""
@@ -84,14 +92,14 @@ def edit_configuration(
                 parent in parent_struct
                 and parent_struct.fields[parent].WhichOneof("kind") != "struct_value"
             ):
-                raise BadInput(f"{key}: {parent} is a single value and has no fields")
+                raise BadInput(f"cannot set {key}: {parent} is not a mapping")
             parent_struct = parent_struct.get_or_create_struct(parent)
         parse_into({last: value}, parent_struct, f"the value of {key}", merge=True)
 
 
-def _unset(document: Struct, names: Sequence[str]) -> None:
-    """Takes a field out of a document, with the objects that this leaves empty. A field that is absent is no error."""
-    first, *rest = names
+def _unset(document: Struct, field_path: Sequence[str]) -> None:
+    """Removes a field, if present, along with any parent objects that become empty."""
+    first, *rest = field_path
     if first not in document.fields:
         return
     if rest:
@@ -104,103 +112,112 @@ def _unset(document: Struct, names: Sequence[str]) -> None:
     del document.fields[first]
 
 
-def read_document(path: str, encrypt: Encrypt = refuse_secret) -> dict[str, Any]:
-    """Returns the mapping in a YAML or JSON file; `-` is standard input. Its secret values are encrypted.
+def read_document(path: str, encrypt: Encrypt = reject_secret) -> dict[str, Any]:
+    """Reads a mapping from a YAML or JSON file (`-` for stdin) and encrypts its secret values.
 
     Raises BadInput and FilesUnusable.
     """
-    where, text = read_text(path)
-    return _mapping(read_document_text(text, where), where, encrypt)
+    location, text = read_text(path)
+    return _encrypt_mapping(read_document_text(text, location), location, encrypt)
 
 
 def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields each mapping in a file with several documents, and its place for messages. Empty documents are left out.
+    """Yields (location, mapping) for each non-empty document in a multi-document file.
 
     Raises BadInput and FilesUnusable.
     """
     file, text = read_text(path)
     for number, document in enumerate(read_documents_text(text, file), 1):
         if document is not None:
-            where = f"{file}, document {number}"
-            with placed(where):
-                mapping = _mapping(document, "it", encrypt)
-            yield where, mapping
+            location = f"{file}, document {number}"
+            with prefix_errors(location):
+                mapping = _encrypt_mapping(document, "it", encrypt)
+            yield location, mapping
 
 
 @contextmanager
-def placed(where: str) -> Iterator[None]:
-    """Prefixes errors in the block with `where`, a location in a file. Raises BadInput."""
+def prefix_errors(location: str) -> Iterator[None]:
+    """Prefixes the message of any BadInput raised in the block with `location`."""
     try:
         yield
     except BadInput as error:
-        raise BadInput(f"{where}: {error.message}", error.next_step) from error
+        raise BadInput(f"{location}: {error.message}", error.next_step) from error
 
 
-def _mapping(document: Any, where: str, encrypt: Encrypt) -> dict[str, Any]:
-    """Returns a document without clear secrets. Raises BadInput if it is no mapping."""
-    document = _without_secrets(document, encrypt, ())
+def _encrypt_mapping(document: Any, location: str, encrypt: Encrypt) -> dict[str, Any]:
+    """Returns a document with its secrets encrypted. Raises BadInput if it is not a mapping."""
+    document = _encrypt_secrets(document, encrypt, ())
     if not isinstance(document, dict):
         raise BadInput(
-            f"{where} is not a mapping", "write one document with fields as `name: value`"
+            f"{location} is not a mapping", "provide a document with `name: value` fields"
         )
     return document
 
 
 def read_text(path: str) -> tuple[str, str]:
-    """Returns the name of a file for people, and its content; `-` is standard input.
+    """Returns the display name and content of a UTF-8 file (`-` for stdin).
 
     Raises BadInput and FilesUnusable.
     """
-    where = "standard input" if path == "-" else path
+    display_name = "standard input" if path == "-" else path
     data = (
         sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
         if path == "-"
         else read_bounded(Path(path), MAX_INPUT_BYTES)
     )
     if len(data) > MAX_INPUT_BYTES:
-        raise BadInput(f"{where} is larger than {MAX_INPUT_BYTES} bytes")
+        raise BadInput(f"{display_name} is larger than {MAX_INPUT_BYTES} bytes")
     try:
-        return where, data.decode("utf-8")
+        return display_name, data.decode("utf-8")
     except UnicodeDecodeError as error:
         raise BadInput(
-            f"{where} is not UTF-8 text: {error.reason} at byte {error.start}"
+            f"{display_name} is not UTF-8 text: {error.reason} at byte {error.start}"
         ) from error
 
 
 def read_secret(assignment: str) -> tuple[str, str]:
-    """Returns the key and the secret of KEY=FILE. Raises BadInput and FilesUnusable.
+    """Parses KEY=FILE and returns the key and the file's content. Raises BadInput and FilesUnusable.
 
-    The secret is the content of the file without the line break at its end, which editors add.
+    One trailing newline is removed, because editors usually add one.
     """
     key, path = split_assignment(assignment)
-    where, text = read_text(path)
+    display_name, text = read_text(path)
     secret = text.removesuffix("\n").removesuffix("\r")
     if not secret:
-        raise BadInput(f"{where} is empty, so there is no secret", "write the secret into it")
+        raise BadInput(
+            f"failed to read the secret: {display_name} is empty", "provide a non-empty secret"
+        )
     return key, secret
 
 
-def _without_secrets(value: Any, encrypt: Encrypt, names: tuple[str, ...]) -> Any:
+def _encrypt_secrets(value: Any, encrypt: Encrypt, field_path: tuple[str, ...]) -> Any:
     """Encrypts the values that are marked as secret."""
     if isinstance(value, Secret):
-        return encrypt(value.text, names)
+        return encrypt(value.text, field_path)
     if isinstance(value, dict):
         return {
-            name: _without_secrets(each, encrypt, (*names, name)) for name, each in value.items()
+            name: _encrypt_secrets(child, encrypt, (*field_path, name))
+            for name, child in value.items()
         }
     if isinstance(value, list):
-        return [_without_secrets(each, encrypt, names) for each in value]
+        return [_encrypt_secrets(item, encrypt, field_path) for item in value]
     return value
 
 
 def read_resource(
-    path: str, noun: str, kind: type[Resource], encrypt: Encrypt = refuse_secret
+    path: str, noun: str, kind: type[Resource], encrypt: Encrypt = reject_secret
 ) -> Resource:
-    """Returns a resource from a file with only its spec, with the resource, or with the output of `get -o yaml`.
+    """Reads a resource from a file. Raises BadInput and FilesUnusable.
 
-    Raises BadInput and FilesUnusable.
+    Args:
+        path: A file that contains the resource, only its spec, or the output of `get -o yaml`.
+        noun: The top-level key that wraps the resource in `get -o yaml` output.
+        kind: The resource's message type.
+        encrypt: Encrypts values that are tagged !secret.
     """
-    document = read_document(path, lambda text, names: encrypt(text, names_in_configuration(names)))
+    document = read_document(
+        path, lambda text, names: encrypt(text, path_within_configuration(names))
+    )
     if set(document) == {noun} and isinstance(document[noun], dict):
         document = document[noun]
     resource: Any = kind()
@@ -210,8 +227,15 @@ def read_resource(
     return result
 
 
-def parse_into(document: Any, message: Message, where: str, *, merge: bool = False) -> None:
-    """Fills a message from its JSON form. Raises BadInput, which names the field."""
+def parse_into(document: Any, message: Message, location: str, *, merge: bool = False) -> None:
+    """Populates a message from its JSON representation. Raises BadInput with the path of an invalid field.
+
+    Args:
+        document: The decoded JSON or YAML value.
+        message: The message to populate.
+        location: The document's origin, used as a prefix in errors.
+        merge: Whether to keep the existing fields of a `Struct` message.
+    """
     try:
         if merge and isinstance(message, Struct):
             message.update(document)
@@ -220,4 +244,4 @@ def parse_into(document: Any, message: Message, where: str, *, merge: bool = Fal
     except PARSE_ERRORS as error:
         descriptor: Any = message.DESCRIPTOR
         problem = next(field_errors(document, descriptor), str(error))
-        raise BadInput(f"{where}: {problem}", "correct the input") from error
+        raise BadInput(f"{location}: {problem}", "correct the input") from error

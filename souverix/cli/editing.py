@@ -1,4 +1,4 @@
-"""The verbs `edit` and `label`. Both write with the etag that they read, so they never overwrite another change."""
+"""The `edit` and `label` verbs. Both use etags, so they never overwrite a concurrent change."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client.errors import ETAG_MISMATCH, BadInput, Refused
 
-ABOUT_LABELS = (
-    "KEY=VALUE adds or changes a label, and KEY- removes it. Other labels stay, also those that somebody else writes"
-    " meanwhile."
+LABELS_HELP = (
+    "KEY=VALUE adds or updates a label, and KEY- removes it. Other labels are preserved, even if "
+    "another user changes them concurrently."
 )
 
 
 def add_edit(kind: Resource) -> None:
     """Adds `edit KIND NAME`."""
 
-    def run(session: Session, name: str, **given: Any) -> None:
-        import tempfile  # Not at the top: every command of a kind loads this module.
+    def run(session: Session, name: str, **option_values: Any) -> None:
+        import tempfile  # Imported lazily: all resource commands load this module.
 
         _, before = kind.fetch(session, name)
         declared = kind.declared_fields(before)
@@ -34,22 +34,24 @@ def add_edit(kind: Resource) -> None:
         with tempfile.NamedTemporaryFile(
             "w", encoding="utf-8", prefix="souverixctl-edit-", suffix=".yaml", delete=False
         ) as file:
-            file.write(f"# {name}: save the file and leave the editor to apply your changes.\n")
+            file.write(f"# {name}: save the file and exit the editor to apply your changes.\n")
             file.write(f"{write_yaml(document)}\n")
         try:
             click.edit(filename=file.name)
-            _apply_file(session, kind, before, file.name, given)
+            _apply_file(session, kind, before, file.name, option_values)
         except BaseException as error:
-            session.output.note(f"your changes are kept in {file.name}", "")
+            session.output.note(f"your changes were saved to {file.name}", "")
             if isinstance(error, Refused) and error.reason == ETAG_MISMATCH:
-                error.next_step = "somebody else has changed it meanwhile: edit it again"
+                error.next_step = (
+                    "the resource was modified while you were editing it; edit it again"
+                )
             raise
         Path(file.name).unlink()
 
     help = (
-        f"Change {kind.with_article} in your editor.\n\n"
-        "The editor is $VISUAL or $EDITOR. Only the fields that you change are written. If somebody else changes the"
-        f" {kind.noun} meanwhile, nothing is written, the exit code is 4, and your text is kept in a file."
+        f"Edit {kind.with_article} in your editor.\n\nOpens $VISUAL or $EDITOR, and writes only the "
+        f"fields that you change. If the {kind.noun} is modified concurrently, the command saves your "
+        "edits to a file instead and exits with code 4."
     )
     parameters = (kind.argument, *kind.confirmation_options("Update"), options.write_options)
     kind.add_command(verbs.edit, run, help, kind.example, *parameters)
@@ -58,14 +60,14 @@ def add_edit(kind: Resource) -> None:
 def _apply_file(
     session: Session, kind: Resource, before: Any, path: str, option_values: Mapping[str, Any]
 ) -> None:
-    """Writes the fields in which a file differs from the resource. Raises `BadInput` and `Refused`."""
+    """Updates the resource fields that were changed in the edited file. Raises `BadInput` and `Refused`."""
     document = read_document(path)
     if document.keys() != set(kind.json_parts):
         raise BadInput(
-            f"{path} must have exactly the fields {', '.join(kind.json_parts)}",
-            "write {} for one that is empty",
+            f"{path} must contain exactly these top-level fields: {', '.join(kind.json_parts)}",
+            "use {} for an empty field",
         )
-    # Both sides pass through YAML, so that fields which files do not contain are no change.
+    # Round-trip the original as well, so that fields omitted from the file are not treated as changes.
     original, after = kind.message(), kind.message()
     parse_into(kind.declared_fields(before), original, before.name)
     parse_into(document, after, path)
@@ -84,7 +86,7 @@ def _apply_file(
 
 def _changed_fields(before: Any, after: Any) -> list[str]:
     old, new = (
-        {field.name: value for field, value in each.ListFields()} for each in (before, after)
+        {field.name: value for field, value in message.ListFields()} for message in (before, after)
     )
     return [name for name in old | new if old.get(name) != new.get(name)]
 
@@ -92,12 +94,12 @@ def _changed_fields(before: Any, after: Any) -> list[str]:
 def add_label(kind: Resource) -> None:
     """Adds `label KIND NAME KEY=VALUE KEY-`."""
 
-    def run(session: Session, name: str, changes: Sequence[str], **given: Any) -> None:
-        reply = write_labels(session, kind, name, parse_label_changes(changes), given)
-        kind.present_write(session, reply, name, "labeled", given)
+    def run(session: Session, name: str, changes: Sequence[str], **option_values: Any) -> None:
+        reply = write_labels(session, kind, name, parse_label_changes(changes), option_values)
+        kind.present_write(session, reply, name, "labeled", option_values)
 
     changes = click.argument("changes", metavar="KEY=VALUE|KEY-...", nargs=-1, required=True)
-    help = f"Change the labels of {kind.with_article}.\n\n{ABOUT_LABELS}"
+    help = f"Change the labels of {kind.with_article}.\n\n{LABELS_HELP}"
     example = f"{kind.example} team=network draft-"
     kind.add_command(
         verbs.label, run, help, example, kind.argument, changes, options.change_options
@@ -105,21 +107,23 @@ def add_label(kind: Resource) -> None:
 
 
 def parse_label_changes(texts: Sequence[str]) -> dict[str, str | None]:
-    """Parses KEY=VALUE and KEY-. A label to remove has the value None. Raises `BadInput`."""
+    """Parses KEY=VALUE and KEY- arguments. Labels to remove map to None. Raises `BadInput`."""
     changes: dict[str, str | None] = {}
     for text in texts:
         key, equals, value = text.partition("=")
         key = key if equals else text.removesuffix("-")
         if key in ("", text):
             raise BadInput(
-                f"{text!r} is neither KEY=VALUE nor KEY-",
-                "write site=harbour, or site- to remove it",
+                f"invalid label {text!r}: expected KEY=VALUE or KEY-",
+                "use site=harbour to set a label, or site- to remove it",
             )
         if key in changes:
-            raise BadInput(f"the label {key} is named twice", "name it once")
+            raise BadInput(f"label {key} is specified more than once", "remove the duplicate")
         changes[key] = value if equals else None
     if not changes:
-        raise BadInput("no label is given", "write site=harbour, or site- to remove it")
+        raise BadInput(
+            "no label specified", "use site=harbour to set a label, or site- to remove it"
+        )
     return changes
 
 
@@ -130,7 +134,15 @@ def write_labels(
     changes: Mapping[str, str | None],
     option_values: Mapping[str, Any],
 ) -> Any:
-    """Changes some labels of a resource, and returns the reply. Raises `Refused`."""
+    """Updates a resource's labels and returns the reply. Raises `Refused`.
+
+    Args:
+        session: The CLI session.
+        kind: The resource kind.
+        name: The full resource name.
+        changes: New label values by key. None removes a label.
+        option_values: The command's options. Without --etag, the write is retried after a concurrent change.
+    """
 
     def write() -> Any:
         _, current = kind.fetch(session, name)

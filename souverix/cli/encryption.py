@@ -1,4 +1,4 @@
-"""Encrypts secret values for the node or the domain that gets them (docs/how-to/use-secrets.md)."""
+"""Encrypts secret values for their target node or domain (docs/how-to/use-secrets.md)."""
 
 from __future__ import annotations
 
@@ -26,84 +26,90 @@ from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2, secret_pb2
 if TYPE_CHECKING:
     from souverix.trust.secret_values import PublicKey
 
-#: How long to wait for a domain's first key, which takes a round trip to its controller, and the pause between calls.
+#: Timeout and poll interval for a domain's first key, which requires a round trip to the domain's controller.
 KEY_WAIT_S = 15.0
 KEY_POLL_S = 0.2
 
-_NO_TLS = "nobody, because there is no TLS"
+_NO_TLS = "not verified because TLS is disabled"
 
 
-def for_domain(session: Session, domain: str, holder: str | None) -> Encrypt:
-    """Returns a function that encrypts values for a domain. It asks for the key when it gets the first value.
+def domain_encryptor(session: Session, domain: str, holder: str | None) -> Encrypt:
+    """Returns a function that encrypts values for a domain. The key is fetched on first use.
 
-    `holder` is a domain above, whose controller may hold the key in place of one of the domain's own.
+    `holder` is an ancestor domain whose controller may hold the key, for domains without their own controller.
     """
 
     @cache
-    def key() -> tuple[X25519PublicKey, str]:
-        published = _published_key(session, domain)
-        confirmed_by = _confirmation(session, published, domain, holder)
-        session.output.note(
-            f"secrets are encrypted for key {published.name}, confirmed by {confirmed_by}"
-        )
+    def get_key() -> tuple[X25519PublicKey, str]:
+        published = _wait_for_domain_key(session, domain)
+        verification = _verify_domain_key(session, published, domain, holder)
+        session.output.note(f"encrypting secrets with key {published.name}, {verification}")
         return X25519PublicKey.from_public_bytes(published.key.public_key), published.name
 
     def encrypt(text: str, names: tuple[str, ...]) -> str:
-        public_key, name = key()
+        public_key, name = get_key()
         return encrypted(text, public_key, names, name)
 
     return encrypt
 
 
-def _published_key(session: Session, domain: str) -> secret_pb2.SecretKey:
-    """Raises ClientError."""
+def _wait_for_domain_key(session: Session, domain: str) -> secret_pb2.SecretKey:
+    """Requests a domain's encryption key and waits until it is published. Raises ClientError on timeout."""
     request = secret_pb2.RequestSecretKeyRequest(domain=domain)
     deadline_s = time.monotonic() + KEY_WAIT_S
     while not (reply := session.connection.call(request)).HasField("key"):
         if time.monotonic() > deadline_s:
             raise ClientError(
-                f"the key for secrets of domain {domain} has not come from {reply.controller} yet",
-                "repeat this after that controller has synced in both directions, or ask it directly",
+                f"timed out waiting for {reply.controller} to publish the encryption key for domain {domain}",
+                "retry after that controller has synced in both directions, or connect to it directly",
             )
         time.sleep(KEY_POLL_S)
     return reply.key
 
 
-def _confirmation(
+def _verify_domain_key(
     session: Session, key: secret_pb2.SecretKey, domain: str, holder: str | None
 ) -> str:
-    """Returns who confirms the key of a domain. Raises BadInput unless that is its controller, or that of `holder`."""
+    """Verifies a domain's encryption key and returns a description of the result for display.
+
+    Raises BadInput unless the key is signed by the controller of `domain` or `holder`.
+    """
     public_key = X25519PublicKey.from_public_bytes(key.key.public_key)
-    problem = f"it has the name {key.name}, and the id {key_id_of(public_key)}"
+    problem = f"key name {key.name} does not match the domain or the key ID {key_id_of(public_key)}"
     if domain_of(key.name) == domain and key.name.endswith(key_id_of(public_key)):
-        if (roots := _roots(session)) is None:
+        if (roots := _read_trusted_roots(session)) is None:
             return _NO_TLS
-        # The called controller is not asked who holds the key: it could name itself.
-        for each in filter(None, (domain, holder)):
+        # Do not ask the connected controller which domain holds the key, because it could claim the key itself.
+        for signer_domain in filter(None, (domain, holder)):
             try:
-                chain = check_domain_key(key, each, _path_of(session, domain), roots)
-                return f"{chain.identity}, from {'/'.join(chain.path)}"
+                chain = check_domain_key(
+                    key, signer_domain, _fetch_domain_path(session, domain), roots
+                )
+                return f"signed by {chain.identity} in {'/'.join(chain.path)}"
             except CertificateRefused as error:
                 problem = str(error)
     raise BadInput(
-        f"the key for secrets of domain {domain} is not confirmed: {problem}",
-        f"if {domain} has no controller of its own, name the nearest domain above that has one with --key-holder; "
-        "otherwise do not send the secret",
+        f"failed to verify the encryption key for domain {domain}: {problem}",
+        f"if {domain} has no controller of its own, set --key-holder to the nearest ancestor domain "
+        "that has one; otherwise do not send the secret",
     )
 
 
-def for_node(session: Session, name: str) -> Encrypt:
-    """Returns a function that encrypts values for a node. It asks for the node's key when it gets the first value."""
+def node_encryptor(session: Session, name: str) -> Encrypt:
+    """Returns a function that encrypts values for a node. The node's key is fetched on first use."""
 
     @cache
-    def key() -> PublicKey:
-        return _key_of(session, name)
+    def get_key() -> PublicKey:
+        return _fetch_node_key(session, name)
 
-    return lambda text, names: encrypted(text, key(), names)
+    return lambda text, names: encrypted(text, get_key(), names)
 
 
-def _key_of(session: Session, name: str) -> PublicKey:
-    """Returns the node's key. With TLS, a certificate of the node must confirm it. Raises BadInput and Refused."""
+def _fetch_node_key(session: Session, name: str) -> PublicKey:
+    """Fetches a node's encryption key and, with TLS, verifies it against the node certificate.
+
+    Raises BadInput and Refused.
+    """
     node = name.removeprefix("nodes/")
     read_mask = FieldMask(paths=["agent_key", "domain"])
     node_resource = session.connection.call(
@@ -112,63 +118,64 @@ def _key_of(session: Session, name: str) -> PublicKey:
     published_key = node_resource.agent_key.encryption_key
     if not published_key.public_key:
         raise BadInput(
-            f"node {node} has no key for secrets yet",
-            "its agent makes one at its start, and presents it when it connects",
+            f"node {node} has no encryption key yet",
+            "retry after the node's agent has connected and published its key",
         )
     try:
         key = public_key_in(published_key.public_key)
     except ValueError as error:
         raise BadInput(
-            f"the key for secrets of node {node} is neither X25519 nor P-256",
-            "upgrade souverixctl, or look at the node's agent",
+            f"the encryption key for node {node} has an unsupported type; expected X25519 or P-256",
+            "upgrade souverixctl, or check the node's agent",
         ) from error
-    confirmed_by = _NO_TLS
-    if (roots := _roots(session)) is not None:
+    verification = _NO_TLS
+    if (roots := _read_trusted_roots(session)) is not None:
         try:
-            owner = _owner(node, published_key, roots)
+            owner = _verify_node_key(node, published_key, roots)
             _check_domain(session, owner, node_resource.domain)
         except CertificateRefused as error:
             raise BadInput(
-                f"the key for secrets of node {node} is not confirmed: {error}",
-                "do not send the secret; look at the node's certificate, and restart its agent",
+                f"failed to verify the encryption key for node {node}: {error}",
+                "do not send the secret; check the node certificate and restart the agent",
             ) from error
-        confirmed_by = str(owner)
+        verification = str(owner)
     session.output.note(
-        f"secrets are encrypted for key {key_id_of(key)} of node {node}, confirmed by {confirmed_by}"
+        f"encrypting secrets with key {key_id_of(key)} of node {node}, {verification}"
     )
     return key
 
 
-def _roots(session: Session) -> Sequence[x509.Certificate] | None:
-    """Returns the trusted roots, or None without TLS. Raises FilesUnusable."""
+def _read_trusted_roots(session: Session) -> Sequence[x509.Certificate] | None:
+    """Reads the trusted root certificates, or returns None if TLS is disabled. Raises FilesUnusable."""
     context = session.connection.context
     if not (context.ca or context.tls):
         return None
     return read_roots(Path(context.ca) if context.ca else Path(context.tls, "roots.pem"))
 
 
-def _owner(
+def _verify_node_key(
     node: str, key: reconnect_pb2.EncryptionKey, roots: Sequence[x509.Certificate]
 ) -> Identity:
-    """Returns the identity in the certificate that confirms a node's key. Raises CertificateRefused."""
+    """Verifies that a node signed its encryption key, and returns the node's identity. Raises CertificateRefused."""
     owner = confirming_chain(key, encryption_key_message(node, key.public_key), roots).identity
     if owner.name != node or owner.kind not in (Kind.NODE, Kind.RELAY):
-        raise CertificateRefused(Reason.OUT_OF_SCOPE, f"the certificate is of {owner}")
+        raise CertificateRefused(Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner}")
     return owner
 
 
-def _path_of(session: Session, domain: str) -> Sequence[str]:
+def _fetch_domain_path(session: Session, domain: str) -> Sequence[str]:
     return session.connection.call(
         domain_pb2.GetDomainRequest(name=f"domains/{domain}")
     ).domain.path
 
 
 def _check_domain(session: Session, owner: Identity, domain: str) -> None:
-    """Raises CertificateRefused unless a certificate is from the node's domain or from one above it.
+    """Raises CertificateRefused unless a certificate was issued in the node's domain or one of its ancestors.
 
-    The authority of any other domain could issue a certificate for a node of the same name.
+    Without this check, an unrelated domain's CA could issue a certificate for a node with the same name.
     """
-    if owner.domain not in _path_of(session, domain):
+    if owner.domain not in _fetch_domain_path(session, domain):
         raise CertificateRefused(
-            Reason.OUT_OF_SCOPE, f"the certificate is of {owner}, and the node lives in {domain}"
+            Reason.OUT_OF_SCOPE,
+            f"the certificate belongs to {owner}, but the node is in domain {domain}",
         )

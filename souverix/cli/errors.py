@@ -1,4 +1,4 @@
-"""The errors that end a run, and their exit codes. `main.py` prints the errors."""
+"""CLI errors and their exit codes. `main.py` prints the errors."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ _EXIT_CODES: Mapping[object, ExitCode] = {
 }
 
 
-class NotIntact(ClientError):
+class IntegrityError(ClientError):
     """Data does not match its digest or its signatures. The operator must investigate before trusting it."""
 
     exit_code = ExitCode.NOT_INTACT
 
 
-class Incomplete(ClientError):
-    """The audit log shows no sign of tampering, but a restore has lost some of its entries."""
+class AuditLogIncomplete(ClientError):
+    """The audit log shows no sign of tampering, but some entries were lost in a restore."""
 
     exit_code = ExitCode.INCOMPLETE
 
 
 class NotFound(ClientError):
-    """The controller has answered, and knows nothing of that name."""
+    """The controller has no resource with the requested name."""
 
     exit_code = ExitCode.NOT_FOUND
 
@@ -59,8 +59,8 @@ class _Unavailable(ClientError):
     exit_code = ExitCode.UNAVAILABLE
 
 
-def exit_code_of(error: ClientError) -> ExitCode:
-    """Returns the exit code of a run that ends with this error."""
+def exit_code_for_error(error: ClientError) -> ExitCode:
+    """Returns the exit code for an error."""
     kind = error.code if isinstance(error, Refused) else type(error)
     default_code: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
     code = _EXIT_CODES.get(kind, default_code)
@@ -69,10 +69,10 @@ def exit_code_of(error: ClientError) -> ExitCode:
     return code
 
 
-def as_ctl_error(error: Exception) -> ClientError | None:
-    """Converts an error about files, keys and certificates into one of this program, with advice and an exit code.
+def to_client_error(error: Exception) -> ClientError | None:
+    """Converts a file, key or certificate error to a `ClientError` with a hint and an exit code.
 
-    Returns None for an error that no operator can cause.
+    Returns None for unexpected errors, which indicate a bug.
     """
     match error:
         case ClientError():
@@ -80,11 +80,11 @@ def as_ctl_error(error: Exception) -> ClientError | None:
         case NameInvalid():
             return BadInput(str(error))
         case KeyUnreadable():
-            return BadInput(str(error), "check the passphrase and the file")
+            return BadInput(str(error), "check the key file and its passphrase")
         case KeyUnavailable():
             return BadInput(str(error), "check the URI, the PIN, and that the HSM is connected")
         case FilesUnusable():
-            return BadInput(str(error), "see --help for the files that are needed")
+            return BadInput(str(error), "see --help for the required files")
         case JoinRefused():
             return _Denied(str(error))
         case JoinUnavailable():
@@ -92,6 +92,6 @@ def as_ctl_error(error: Exception) -> ClientError | None:
         case TrustError():
             return ClientError(str(error))
         case OSError():
-            where = f"{error.filename}: " if error.filename else ""
-            return BadInput(f"{where}{error.strerror or error}")
+            prefix = f"{error.filename}: " if error.filename else ""
+            return BadInput(f"{prefix}{error.strerror or error}")
     return None

@@ -1,4 +1,4 @@
-"""The exit codes of the program."""
+"""The exit codes of `souverixctl`."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from typing import Self
 
 
 class ExitCode(IntEnum):
-    """The exit codes of the program, with their meanings. docs/how-to/use-the-command-line.md has the same list."""
+    """An exit code and its meaning. Keep in sync with docs/how-to/use-the-command-line.md."""
 
     meaning: str
 
     def __new__(cls, code: int, meaning: str) -> Self:
-        """Makes a member, which is the number."""
+        """Creates a member whose integer value is `code`."""
         member = int.__new__(cls, code)
         member._value_, member.meaning = code, meaning
         return member
 
     OK = 0, "done"
-    FAILED = 1, "failed, or a target of a command did not succeed"
-    USAGE = 2, "the input is not valid; nothing was changed"
-    NOT_FOUND = 3, "the controller does not know it"
-    CONFLICT = 4, "conflict: it already exists, has another etag, or a precondition is not met"
-    DENIED = 5, "not allowed"
+    FAILED = 1, "general failure, or a command failed on a target node"
+    USAGE = 2, "invalid input; nothing was changed"
+    NOT_FOUND = 3, "resource not found"
+    CONFLICT = 4, "conflict: resource already exists, etag mismatch, or failed precondition"
+    DENIED = 5, "authentication failed or permission denied"
     UNAVAILABLE = (
         6,
-        "no controller answered, it is overloaded, a link is down, or a write's outcome is unknown",
+        "controller unreachable or overloaded, link down, or write outcome unknown",
     )
-    TIMEOUT = 7, "not finished in time; a write may still have been carried out"
-    NOT_INTACT = 8, "verification found an error"
-    DIFFERENT = 9, "the fleet differs from the files"
+    TIMEOUT = 7, "timed out; a write may still have been applied"
+    NOT_INTACT = 8, "integrity verification failed"
+    DIFFERENT = 9, "the live configuration differs from the files"
     INCOMPLETE = 10, "audit entries were lost in a restore"
     STOPPED = 11, "a rollout is paused or aborted"
     INTERRUPTED = 130, "interrupted"

@@ -1,4 +1,7 @@
-"""Explains why a document does not fit its message. Protobuf's own errors are nested, and speak of Python types."""
+"""Readable errors for documents that do not match a protobuf schema.
+
+Protobuf's own errors are deeply nested and refer to Python types.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,12 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message_factory import GetMessageClass
 
-#: What `ParseDict` raises for an invalid document.
+#: The exceptions that `ParseDict` raises for an invalid document.
 PARSE_ERRORS: Final = (ParseError, ValueError, TypeError)
 
 _WELL_KNOWN_TYPES: Final = {
     "google.protobuf.Duration": "a duration in seconds, such as 600s",
-    "google.protobuf.Timestamp": "a time, such as 2030-01-31T12:00:00Z",
+    "google.protobuf.Timestamp": "a timestamp, such as 2030-01-31T12:00:00Z",
     "google.protobuf.Struct": "a mapping of JSON values",
 }
 _SCALAR_TYPES: Final = {
@@ -29,23 +32,23 @@ _SCALAR_TYPES: Final = {
 
 
 def field_errors(document: Any, message: Descriptor, path: str = "") -> Iterator[str]:
-    """Yields the path and the problem of each unknown or mistyped field. `path` locates a nested document."""
+    """Yields an error message for each unknown or mistyped field. `path` is the field path of a nested document."""
     if message.file.package == "google.protobuf":
         return
-    fields = {each.json_name: each for each in message.fields}
+    fields = {field.json_name: field for field in message.fields}
     if not isinstance(document, dict):
-        yield f"{path or 'the document'} must be a mapping; its fields are {', '.join(fields)}"
+        yield f"{path or 'the document'} must be a mapping; valid fields: {', '.join(fields)}"
         return
     for key, value in document.items():
         field_path = f"{path}.{key}" if path else key
         field = fields.get(key) or message.fields_by_name.get(key)
         if field is None:
-            yield f"{field_path} is not a field; the fields are {', '.join(fields)}"
-        elif not _accepts(field, value):
-            yield from _rejected_field(field, value, field_path)
+            yield f"unknown field {field_path}; valid fields: {', '.join(fields)}"
+        elif not _is_valid_value(field, value):
+            yield from _explain_invalid_field(field, value, field_path)
 
 
-def _accepts(field: FieldDescriptor, value: Any) -> bool:
+def _is_valid_value(field: FieldDescriptor, value: Any) -> bool:
     message = cast("Descriptor", field.containing_type)
     try:
         ParseDict({field.name: value}, GetMessageClass(message)())
@@ -54,26 +57,26 @@ def _accepts(field: FieldDescriptor, value: Any) -> bool:
     return True
 
 
-def _rejected_field(field: FieldDescriptor, value: Any, path: str) -> Iterator[str]:
+def _explain_invalid_field(field: FieldDescriptor, value: Any, path: str) -> Iterator[str]:
     is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
     if not field.is_repeated:
-        yield from _rejected_value(field, value, path)
+        yield from _explain_invalid_value(field, value, path)
     elif not isinstance(value, dict if is_map else list):
         yield f"{path} must be a {'mapping' if is_map else 'list'}"
     elif isinstance(value, dict) and field.message_type is not None:
         value_field = field.message_type.fields_by_name["value"]
-        for key, each in value.items():
-            if not _accepts(field, {key: each}):
-                yield from _rejected_value(value_field, each, f"{path}.{key}")
+        for key, item in value.items():
+            if not _is_valid_value(field, {key: item}):
+                yield from _explain_invalid_value(value_field, item, f"{path}.{key}")
     else:
-        for index, each in enumerate(value):
-            if not _accepts(field, [each]):
-                yield from _rejected_value(field, each, f"{path}[{index}]")
+        for index, item in enumerate(value):
+            if not _is_valid_value(field, [item]):
+                yield from _explain_invalid_value(field, item, f"{path}[{index}]")
 
 
-def _rejected_value(field: FieldDescriptor, value: Any, path: str) -> Iterator[str]:
+def _explain_invalid_value(field: FieldDescriptor, value: Any, path: str) -> Iterator[str]:
     if field.enum_type is not None:
-        yield f"{path} must be one of {', '.join(each.name for each in field.enum_type.values)}"
+        yield f"{path} must be one of {', '.join(member.name for member in field.enum_type.values)}"
     elif field.type in _SCALAR_TYPES:
         yield f"{path} must be {_SCALAR_TYPES[field.type]}"
     elif field.message_type is not None:

@@ -1,4 +1,4 @@
-"""The options that every verb accepts, before or after its name."""
+"""Global options, which may appear before or after the command name."""
 
 from __future__ import annotations
 
@@ -25,106 +25,129 @@ class Format(StrEnum):
     YAML = "yaml"
 
 
-#: The formats that only commands with `format_option` have.
+#: Formats that are available only in commands with `format_option`.
 LIST_FORMATS = (Format.NAME, Format.CSV)
 
 
-def settings_of(context: click.Context) -> ChainMap[str, Any]:
-    """Returns the global options of the run: those that were typed, then those from the environment."""
+def get_global_settings(context: click.Context) -> ChainMap[str, Any]:
+    """Returns the global option values. Command-line values take precedence over environment variables."""
     settings: ChainMap[str, Any] = context.meta.setdefault(_SETTINGS, ChainMap({}, {}))
     return settings
 
 
-def _remember(context: click.Context, option: click.Parameter, value: Any) -> None:
+def _store_option(context: click.Context, option: click.Parameter, value: Any) -> None:
     if option.name and value not in (None, False):
         source = context.get_parameter_source(option.name)
         key = option.name.removeprefix("own_")
-        settings_of(context).maps[source is ParameterSource.ENVIRONMENT][key] = value
+        get_global_settings(context).maps[source is ParameterSource.ENVIRONMENT][key] = value
 
 
-def complete_context(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
-    """Click's `shell_complete` for the names of contexts."""
-    # Not at the top: the client loads gRPC.
+def complete_context(
+    context: click.Context, parameter: click.Parameter, incomplete: str
+) -> list[str]:
+    """Completes context names. This is a click `shell_complete` callback."""
+    # Imported lazily because the client loads gRPC.
     from souverix.client import BadInput
     from souverix.client.contexts import ContextsFile
 
     try:
-        return [name for name in ContextsFile.read().contexts if name.startswith(typed)]
+        return [name for name in ContextsFile.read().contexts if name.startswith(incomplete)]
     except BadInput:
         return []
 
 
 def format_option(formats: Collection[Format] = LIST_FORMATS) -> Callable[[Any], Any]:
-    """Returns -o for a command that has these of the `LIST_FORMATS`."""
-    choices = [each.value for each in Format if each in formats or each not in LIST_FORMATS]
+    """Returns a -o option that accepts the standard formats plus the given subset of `LIST_FORMATS`."""
+    choices = [choice.value for choice in Format if choice in formats or choice not in LIST_FORMATS]
     return click.option(
         "-o",
         "--output",
         type=click.Choice(choices),
         expose_value=False,
-        callback=_remember,
-        help="Output format. Default: table, which fits the terminal.",
+        callback=_store_option,
+        help="Output format. Default: table, sized to fit the terminal.",
     )
 
 
-# The options that every verb accepts. Those with a value can also be set in the environment, as SOUVERIX_SERVER.
+# Options that take a value can also be set with an environment variable, such as SOUVERIX_SERVER.
 _GLOBAL_OPTIONS = {
-    "--server HOST:PORT[,HOST:PORT]": "Controllers to ask, in order. If one does not answer or is not the leader, the"
-    " next one is tried. Default: those of the default context.",
-    "--context NAME": "Servers and credentials with this name (see `config`). They override the other environment"
-    " variables, and the other options override them.",
-    "--output FORMAT": "Output format. table, the default, fits the terminal, and wide has all columns. json and yaml"
-    " show the replies in protobuf's JSON mapping. Lists also have name and csv.",
-    "--principal KIND:NAME": "The caller's name, such as user:alice. Default: user: and the login name.",
-    "--tls DIR": "Use mutual TLS, with identity.pem and roots.pem from this directory, as `pki issue` creates them."
-    " Default: no TLS, on this host only.",
-    "--cert FILE": "Certificate chain. Use it with --key and --ca, instead of --tls.",
-    "--key FILE": "Private key of the certificate.",
-    "--ca FILE": "Trusted roots. With --ca alone, only the server proves its identity.",
-    "--token-file FILE": "File with the token of an OpenID provider, instead of a certificate. Use it with --ca, and"
-    " with the controller's listen.user_address as --server. The file is read at each call, so that a renewed token"
-    " is used.",
-    "--server-name NAME": "DNS name that the server must prove, such as region-a.global.fleet.example. Default: the"
-    " host in --server.",
-    "--timeout DURATION": "Longest wait until an answer begins, such as 30s. What a slow link needs is added. Watches,"
-    " waits and verifications have no such limit. Default: 10s.",
-    "--traceparent CONTEXT": 'The trace to which the calls belong, as a W3C traceparent. "new" starts a trace and'
-    " prints its id. Default: none.",
-    "--otlp-endpoint URL": "Where to send a span for this run, the first one of its trace, such as"
-    " http://127.0.0.1:4317. Default: nowhere.",
-    "--current": "Refuse reads whose answer may be old: the replica is cut off from its log, the domain is out of"
-    " reach, or the answer depends on policies of such a domain. Default: such reads are answered, with the age of the"
-    " answer.",
-    "--no-color": "No colours. The environment variable NO_COLOR does the same.",
+    "--server HOST:PORT[,HOST:PORT]": (
+        "Controller addresses, tried in order. If one is unreachable or is not the leader, the next is "
+        "used. Default: the addresses in the default context."
+    ),
+    "--context NAME": (
+        "Name of the context (servers and credentials) to use; see `config`. Its settings override "
+        "environment variables, but not command-line options."
+    ),
+    "--output FORMAT": (
+        "Output format: table (the default, sized to fit the terminal), wide (all columns), json or yaml "
+        "(the API response in protobuf's JSON mapping). List commands also support name and csv."
+    ),
+    "--principal KIND:NAME": "Caller identity, such as user:alice. Default: user:<login name>.",
+    "--tls DIR": (
+        "Directory with identity.pem and roots.pem for mTLS, as created by `pki issue`. Default: no TLS, "
+        "which is allowed only for local connections."
+    ),
+    "--cert FILE": "Client certificate chain. Use with --key and --ca instead of --tls.",
+    "--key FILE": "Private key for the client certificate.",
+    "--ca FILE": "Trusted root CA certificates. With --ca alone, only the server is authenticated.",
+    "--token-file FILE": (
+        "File with an OIDC token to use instead of a client certificate. Use with --ca, and set --server "
+        "to the controller's listen.user_address. The file is reread for every request to pick up "
+        "refreshed tokens."
+    ),
+    "--server-name NAME": (
+        "DNS name to verify in the server certificate, such as region-a.global.fleet.example. Default: "
+        "the host in --server."
+    ),
+    "--timeout DURATION": (
+        "How long to wait for a response to start, such as 30s. Extended automatically on slow links. "
+        "Does not apply to watches, waits or verification. Default: 10s."
+    ),
+    "--traceparent CONTEXT": (
+        'W3C traceparent to attach to requests, or "new" to start a trace and print its ID. Default: none.'
+    ),
+    "--otlp-endpoint URL": (
+        "OTLP endpoint to export this command's span to, such as http://127.0.0.1:4317. Default: no export."
+    ),
+    "--current": (
+        "Fail reads that may be stale because the replica is disconnected from its event log, or because "
+        "the domain or a domain whose policies apply is unreachable. By default, such reads succeed and "
+        "report the age of the data."
+    ),
+    "--no-color": "Disable coloured output. Equivalent to setting NO_COLOR.",
 }
 
 
 @cache
 def global_options(*, hidden: bool) -> list[click.Parameter]:
-    """Returns the options that every verb accepts. Only the program's own help lists them."""
+    """Returns the global options. They are `hidden` everywhere except in the top-level help."""
     options: list[click.Parameter] = []
     for usage, text in _GLOBAL_OPTIONS.items():
         name, _, value = usage.partition(" ")
         variable = "SOUVERIX_" + name[2:].replace("-", "_").upper()
         attributes: dict[str, Any] = {"metavar": value} if value else {"is_flag": True}
         if value and not hidden:
-            # Only the program reads the environment. A verb must not override an option with it.
+            # Only the root command reads the environment. Otherwise a subcommand would override an explicit option.
             variable = {"SOUVERIX_TRACEPARENT": "TRACEPARENT"}.get(variable, variable)
             attributes |= {"envvar": variable, "show_envvar": True}
         if name == "--output":
-            # Eager, so that --version knows it.
-            attributes |= {"type": click.Choice([each.value for each in Format]), "is_eager": True}
+            # Eager, so that it is parsed before --version runs.
+            attributes |= {
+                "type": click.Choice([choice.value for choice in Format]),
+                "is_eager": True,
+            }
         if name == "--context":
             attributes["shell_complete"] = complete_context
         names = ["-o", name] if name == "--output" else [name]
         if name == "--principal":
-            # Click gives options of one name the same value, and verbs fill fields called `principal`.
+            # Use a distinct name, because click would share the value with a subcommand's `principal` parameter.
             names.append("own_principal")
         options.append(
             click.Option(
                 names,
                 expose_value=False,
-                callback=_remember,
+                callback=_store_option,
                 hidden=hidden,
                 help=text,
                 **attributes,

@@ -1,4 +1,4 @@
-"""Groups of commands: their lists have whole summaries, and a wrong word is answered with the right spelling."""
+"""Command groups with untruncated summaries and suggestions for mistyped commands."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from souverix.settings.commands import DeferringGroup
 
 
 class Group(DeferringGroup):
-    """A group of the program."""
+    """A `souverixctl` command group."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Returns the command that the arguments name. Raises `click.UsageError` if there is none."""
+        """Resolves the subcommand in `args`. Raises `click.UsageError` if it does not exist."""
         is_unknown = args[0][:1].isalnum() and self.get_command(ctx, args[0]) is None
         if is_unknown and not ctx.resilient_parsing:
             self.refuse(ctx, args[0], suggest(ctx, args))
         return super().resolve_command(ctx, args)
 
     def refuse(self, ctx: click.Context, word: str, suggestion: str) -> None:
-        """Raises `click.UsageError` for an unknown word. Without a suggestion, it leaves that to click."""
+        """Raises `click.UsageError` with a suggestion for an unknown command. Without one, click reports the error."""
         if suggestion:
             ctx.fail(f"No such command {word!r}. {suggestion}")
 
@@ -35,7 +35,7 @@ class Group(DeferringGroup):
     def write_commands(
         self, formatter: click.HelpFormatter, heading: str, names: Iterable[str], width: int = 0
     ) -> None:
-        """Lists commands with their whole summaries, which click would shorten. Names are padded to `width`."""
+        """Lists commands with their full summaries, which click would truncate. Names are padded to `width`."""
         rows = [(n.ljust(width), self.commands[n].get_short_help_str(sys.maxsize)) for n in names]
         with formatter.section(heading):
             formatter.write_dl(rows)

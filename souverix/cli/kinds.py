@@ -1,11 +1,11 @@
-"""The kinds of resources that commands name."""
+"""The registry of resource kinds."""
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import Any
 
-#: The kinds, as SINGULAR/PLURAL, with their modules in `commands`. Of several, the first has the most used commands.
+#: Maps each kind, as SINGULAR/PLURAL, to its modules in `commands`. The most frequently used module is listed first.
 MODULES = {
     "advice": "fleet.policies",
     "advisory/advisories": "supply.feeds",
@@ -74,14 +74,14 @@ MODULES = {
     "vulnerability/vulnerabilities": "supply.vulnerabilities",
     "waiver/waivers": "fleet.drift",
 }
-#: The singular and the plural of a kind, by either of them.
+#: Maps a kind's singular or plural name to both forms.
 KINDS = {word: kind.split("/") for kind in MODULES for word in kind.split("/")}
-#: The `Resource` of each kind that has one, by its singular. It enters itself when its module is loaded.
+#: The `Resource` definitions by singular name. Each registers itself when its module is imported.
 RESOURCES: dict[str, Any] = {}
 
 
 def all_resources() -> dict[str, Any]:
-    """Loads the modules of all kinds, and returns `RESOURCES`."""
+    """Imports the modules of all kinds and returns `RESOURCES`."""
     for module in dict.fromkeys(" ".join(MODULES.values()).split()):
         import_module(f"souverix.cli.commands.{module}")
     return RESOURCES

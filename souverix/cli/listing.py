@@ -1,4 +1,4 @@
-"""What all lists share: the options -o, -l, -w and --limit, as far as the API of a kind allows them."""
+"""Shared implementation of list commands, including the -o, -l, -w and --limit options."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from souverix.settings.options import Decorator, combined, option
 
 Reply = TypeVar("Reply")
 
-#: Rows of a watch's initial state that are printed together, so that their columns line up.
+#: Maximum number of rows of a watch's initial state that are buffered to align their columns.
 MAX_BATCH_ROWS = 1000
 
 
@@ -43,53 +43,66 @@ def options(
     of_nodes: bool = False,
     formats: Collection[Format] = LIST_FORMATS,
 ) -> Decorator:
-    """Returns the options of a command that prints rows, for `send_list`.
+    """Returns the options for a list command, as used by `send_list`.
 
-    `request_type` is its List request, if it has one; `limit` is the default of --limit. With `watch`, the command
-    has -w even if no Watch method matches the request. Without labels or a watch, -l and -w are refused.
-    `formats` says which of `-o name` and `-o csv` it has. With `of_nodes`, its -l is that of the filter of nodes.
+    If the kind has no labels or cannot be watched, -l or -w fails with an explanation.
+
+    Args:
+        request_type: The command's List request type, if any.
+        limit: The default value of --limit.
+        watch: Whether to offer -w even if no Watch RPC matches the request.
+        of_nodes: Whether the command already gets -l from its node filter options.
+        formats: Which of `-o name` and `-o csv` the command supports.
     """
     descriptor = request_type.DESCRIPTOR if request_type else None
     fields = descriptor.fields_by_name if descriptor else {}
     decorators = [format_option(formats)]
     if descriptor and _has_labels(descriptor):
-        # `options.filter_option` has -l for requests with a filter.
+        # For requests with a filter, `options.filter_option` provides -l.
         decorators += [] if "filter" in fields else [selector_option()]
     elif not of_nodes:
-        labeled = "nodes, domains, policies, jobs, relationships, artifacts and role bindings"
-        reason = "it shows no labels"
+        labeled_kinds = "nodes, domains, policies, jobs, relationships, artifacts and role bindings"
+        reason = "these resources have no labels"
         decorators.append(
-            _refused("-l --selector SELECTOR", reason, f"-l is for the lists of {labeled}")
+            _unsupported_option(
+                "-l --selector SELECTOR", reason, f"-l is supported when listing {labeled_kinds}"
+            )
         )
-    if watch or (descriptor and _watch_request(descriptor)):
-        decorators.append(option("-w --watch", "Then show every change, until interrupted."))
+    if watch or (descriptor and _find_watch_request(descriptor)):
+        decorators.append(
+            option("-w --watch", "After listing, watch for changes until interrupted.")
+        )
     else:
         decorators.append(
-            _refused("-w --watch", "the API cannot watch these", "repeat the command instead")
+            _unsupported_option(
+                "-w --watch", "these resources cannot be watched", "poll by rerunning the command"
+            )
         )
     if "page_size" in fields:
-        help = "Maximum number of entries; 0 means all. A watch has no limit."
+        help = "Maximum number of entries, or 0 for all. Ignored when watching."
         decorators.append(option("--limit N", help, type=click.IntRange(min=0), default=limit))
     return combined(*decorators)
 
 
-def _refused(usage: str, reason: str, next_step: str) -> Decorator:
-    """Returns a hidden option that says why the command does not have it."""
+def _unsupported_option(usage: str, reason: str, next_step: str) -> Decorator:
+    """Returns a hidden option that fails with an explanation of why it is unsupported."""
 
-    def refuse(context: click.Context, parameter: click.Parameter, value: object) -> None:
+    def reject(context: click.Context, parameter: click.Parameter, value: object) -> None:
         if value not in (None, False):
             raise BadInput(
-                f"{context.command_path} has no {parameter.opts[0]}: {reason}", next_step
+                f"{context.command_path} does not support {parameter.opts[0]}: {reason}", next_step
             )
 
-    return option(usage, f"Refused: {reason}.", hidden=True, expose_value=False, callback=refuse)
+    return option(
+        usage, f"Not supported: {reason}.", hidden=True, expose_value=False, callback=reject
+    )
 
 
-def refuse_selector(option_values: Mapping[str, Any]) -> None:
-    """For a command that was given a name. Raises `BadInput` if it was also given -l or --filter."""
+def reject_selector(option_values: Mapping[str, Any]) -> None:
+    """Raises `BadInput` if a selector or filter is set. Called by commands that were given a resource name."""
     if any(map(option_values.get, ("selector", "filter", "node_filter"))):
         raise BadInput(
-            "a name cannot be combined with -l or --filter, or another filter", "remove one of them"
+            "a name cannot be combined with -l, --filter or another filter", "remove one of them"
         )
 
 
@@ -101,19 +114,29 @@ def send_list(
     empty_note: str,
     only_name: str = "",
 ) -> Reply:
-    """Fills a List request from the options, prints the items, and returns the reply. `empty_note` is the note without
-    items.
+    """Sends a List request, prints the items and returns the reply. With -w, watches until interrupted instead.
 
-    With -w it watches instead, and ends only by an error or an interrupt. `only_name` limits the watch to the resource
-    with this full name. Raises `BadInput` if the watch does not support an option, and `Refused` if a call fails.
+    Args:
+        session: The CLI session.
+        request: The List request.
+        option_values: The command's options, which are copied into the request.
+        columns: The table columns.
+        empty_note: The message to print if there are no items.
+        only_name: If set, restricts a watch to the resource with this full name.
+
+    Raises:
+        BadInput: If an option cannot be combined with -w.
+        Refused: If an RPC fails.
     """
     fill(request, option_values)
     if option_values.get("watch"):
-        send_watch(session, _as_watch(request, only_name), option_values, columns, only_name)
+        send_watch(
+            session, _to_watch_request(request, only_name), option_values, columns, only_name
+        )
     selector: Selector | None = option_values.get("selector")
     keep = (lambda item: selector.matches(item.spec.labels)) if selector else None
     reply: Any = fetch_list(session, request, option_values.get("limit", 0), keep)
-    present_rows(session, reply, columns, items_of(reply), empty_note)
+    present_rows(session, reply, columns, list_items(reply), empty_note)
     typed_reply: Reply = reply
     return typed_reply
 
@@ -121,23 +144,25 @@ def send_list(
 def fetch_list(
     session: Session, request: Unary[Reply], limit: int, keep: Callable[[Any], bool] | None = None
 ) -> Reply:
-    """Returns a reply with the first `limit` items (0: all) that `keep` accepts. Raises `Refused`."""
+    """Fetches the first `limit` items (0 for all) that satisfy the predicate `keep`. Raises `Refused`."""
     if not hasattr(request, "page_size"):
         reply = session.connection.call(request)
     else:
         reply = session.connection.fetch_all(request, 0 if keep else limit)
     if keep:
-        items = items_of(reply)
-        kept = list(filter(keep, items))
-        if 0 < limit < len(kept):
-            session.output.note(f"the list is longer than {limit}; `limit` 0 shows all")
+        items = list_items(reply)
+        matches = list(filter(keep, items))
+        if 0 < limit < len(matches):
+            session.output.note(
+                f"showing only the first {limit} results; set `limit` to 0 to show all"
+            )
         del items[:]
-        items.extend(kept[: limit or None])
+        items.extend(matches[: limit or None])
     return reply
 
 
-def items_of(reply: Any) -> MutableSequence[Any]:
-    """Returns the items in the reply of a list."""
+def list_items(reply: Any) -> MutableSequence[Any]:
+    """Returns the items in a List response."""
     items: MutableSequence[Any] = getattr(reply, _items_field(reply.DESCRIPTOR).name)
     return items
 
@@ -149,16 +174,21 @@ def send_watch(
     columns: Columns,
     only_name: str = "",
 ) -> None:
-    """Like `send_list`, for a Watch request: prints the current state, and then each change."""
+    """Sends a Watch request, and prints the current state and then each change.
+
+    `option_values`, `columns` and `only_name` have the same meaning as in `send_list`.
+    """
     fill(request, option_values)
     replies = session.connection.watch(request)
     if only_name or option_values.get("selector"):
-        replies = _select(replies, only_name, option_values.get("selector"))
+        replies = _filter_replies(replies, only_name, option_values.get("selector"))
     print_changes(session, replies, columns)
 
 
-def _select(replies: Iterable[Any], only_name: str, selector: Selector | None) -> Iterator[Any]:
-    """Yields the replies about the selected resources. One that stops matching is reported as deleted."""
+def _filter_replies(
+    replies: Iterable[Any], only_name: str, selector: Selector | None
+) -> Iterator[Any]:
+    """Filters watch replies by name and selector. A resource that stops matching is reported as deleted."""
     selected_names: set[str] = set()
     for reply in replies:
         if reply.bookmark:
@@ -176,7 +206,7 @@ def _select(replies: Iterable[Any], only_name: str, selector: Selector | None) -
 
 
 def print_changes(session: Session, replies: Iterable[Any], columns: Columns) -> None:
-    """Prints the replies of a watch as they arrive. Raises what `replies` raises."""
+    """Prints watch replies as they arrive. Propagates any error from `replies`."""
     output = session.output
     if not output.is_table:
         for reply in replies:
@@ -209,24 +239,24 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
                 rows.clear()
             if step == "deleted" and getattr(reply, "cause", 0):
                 cause = enum_field_name(reply, "cause").lower().replace("_", " ")
-                where = f" to {reply.moved_to_domain}" if reply.moved_to_domain else ""
-                output.note(f"{reply.deleted}: {cause}{where}")
+                destination = f" to {reply.moved_to_domain}" if reply.moved_to_domain else ""
+                output.note(f"{reply.deleted}: {cause}{destination}")
             if reply.bookmark and event == "existing":
-                output.note("this is the present state; changes follow")
+                output.note("end of current state; watching for changes")
                 event = "changed"
     finally:
         write(rows)
 
 
-def _as_watch(request: Any, only_name: str) -> Any:
-    """Returns the Watch request that selects the same as a List request. Raises `BadInput` if there is none."""
-    watch_type = GetMessageClass(_watch_request(request.DESCRIPTOR))
+def _to_watch_request(request: Any, only_name: str) -> Any:
+    """Converts a List request to the equivalent Watch request. Raises `BadInput` if a field is not supported."""
+    watch_type = GetMessageClass(_find_watch_request(request.DESCRIPTOR))
     fields = {field.name: value for field, value in request.ListFields()}
     for name in fields.keys() - watch_type.DESCRIPTOR.fields_by_name.keys():
         parameters = click.get_current_context().command.params
-        flag = next((each.opts[0] for each in parameters if each.name == name), name)
+        flag = next((parameter.opts[0] for parameter in parameters if parameter.name == name), name)
         raise BadInput(f"{flag} and --watch cannot be combined", "remove one of them")
-    # Narrow the watch, so that the controller leaves out most other resources.
+    # Narrow the watch, so that most other resources are filtered out on the server.
     collection, _, rest = only_name.partition("/")
     if collection == "domains":
         fields["domain"] = rest.partition("/")[0]
@@ -235,8 +265,8 @@ def _as_watch(request: Any, only_name: str) -> Any:
     return watch_type(**fields)
 
 
-def _watch_request(list_request: Any) -> Any:
-    """Returns the descriptor of the Watch request that belongs to that of a List request, or None."""
+def _find_watch_request(list_request: Any) -> Any:
+    """Returns the Watch request descriptor that corresponds to a List request descriptor, or None."""
     name = f"Watch{list_request.name.removeprefix('List')}"
     return list_request.file.message_types_by_name.get(name)
 

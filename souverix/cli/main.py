@@ -1,6 +1,6 @@
-"""The console command `souverixctl`. Runs a verb and returns its exit code.
+"""The entry point of `souverixctl`.
 
-Errors that an operator can cause are shown without a traceback.
+Expected errors are printed without a traceback.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = (
-        "NONE"  # gRPC reads it once, at import; this program reports errors itself
+        "NONE"  # gRPC reads this at import time. The CLI reports errors itself.
     )
 
 import click
@@ -45,43 +45,43 @@ def run(arguments: Sequence[str]) -> int:
             click.echo(hint, err=True)
         return ExitCode.USAGE
     except (click.Abort, KeyboardInterrupt):
-        _output(color).note("interrupted")
+        _create_output(color).note("interrupted")
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
-        # The reader closed the pipe: the rest of the output is discarded.
+        # The reader closed the pipe, so discard the remaining output.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return ExitCode.FAILED
     except Exception as error:
-        # The known errors are not named here, because their modules load slowly. All others are raised again.
-        from souverix.cli.errors import as_ctl_error, exit_code_of
+        # Expected error types are imported only now, because their modules are slow to load.
+        from souverix.cli.errors import exit_code_for_error, to_client_error
 
-        client_error = as_ctl_error(error)
+        client_error = to_client_error(error)
         if client_error is None:
             raise
-        _output(color).error(client_error)
-        return exit_code_of(client_error)
+        _create_output(color).error(client_error)
+        return exit_code_for_error(client_error)
     return int(code or ExitCode.OK)
 
 
-def _output(color: bool) -> Output:
+def _create_output(color: bool) -> Output:
     from souverix.cli.global_options import Format
-    from souverix.cli.output.output import Output  # Not at the top: see `program`.
+    from souverix.cli.output.output import Output  # Imported lazily; see `program`.
 
     return Output(Format.TABLE, color=color)
 
 
-def _interrupt(*_: object) -> None:
-    """Ends the run once. A second interrupt would leave a channel half closed, and gRPC waits for it for ever."""
+def _handle_interrupt(*_: object) -> None:
+    """Handles the first SIGINT and ignores later ones, which could leave a channel half closed and hang gRPC."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     raise KeyboardInterrupt
 
 
 def main() -> None:
-    """Runs the console command."""
+    """Runs `souverixctl` and exits the process."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, _interrupt)
+        signal.signal(signal.SIGINT, _handle_interrupt)
     for stream in (sys.stdout, sys.stderr):
-        # On a terminal without UTF-8, missing characters are shown as "?" and do not end the run.
+        # On a non-UTF-8 terminal, print unsupported characters as "?" instead of failing.
         reconfigure: Any = getattr(stream, "reconfigure", None)
         if reconfigure is not None:
             reconfigure(errors="replace")

@@ -1,4 +1,4 @@
-"""Options and arguments that several verbs share. They are named like the fields of requests, which `fill` sets."""
+"""Shared options and arguments. Their names match request fields, so that `fill` can copy their values."""
 
 from __future__ import annotations
 
@@ -19,75 +19,77 @@ from souverix.settings.options import Decorator, combined, option
 
 
 class EnumChoice(click.Choice[str]):
-    """The words of an enum of the API, such as edge-zone for DOMAIN_KIND_EDGE_ZONE. EDGE_ZONE is accepted, too."""
+    """A choice of API enum values, such as edge-zone (or EDGE_ZONE) for DOMAIN_KIND_EDGE_ZONE."""
 
     def __init__(self, enum: Any, first_n: int | None = None, also: Sequence[str] = ()) -> None:
-        """`first_n` limits the choice to the first words. `also` are further words, which the verb handles itself."""
+        """`first_n` restricts the choice to the first values. `also` adds choices that the command handles itself."""
         words = [enum_name(enum.DESCRIPTOR, number) for number in enum.values() if number]
-        super().__init__([*map(plain, words[:first_n]), *also], case_sensitive=False)
+        super().__init__([*map(to_kebab_case, words[:first_n]), *also], case_sensitive=False)
 
     def normalize_choice(self, choice: object, ctx: click.Context | None) -> str:
-        """Returns the form in which words are compared."""
-        return plain(str(choice))
+        """Returns the canonical spelling of a choice."""
+        return to_kebab_case(str(choice))
 
 
-def plain(word: str) -> str:
-    """Returns a word of the API as people write it: edge-zone for EDGE_ZONE."""
+def to_kebab_case(word: str) -> str:
+    """Converts an enum name to its command-line spelling, such as EDGE_ZONE to edge-zone."""
     return word.lower().replace("_", "-")
 
 
-#: The type of options for files.
+#: The click type for file options.
 FILE = click.Path(path_type=Path)
 
-#: Options of a write.
+#: Options shared by all writes.
 write_options = combined(
-    option("--dry-run", "Check the request, but write nothing.", "validate_only"),
+    option("--dry-run", "Validate the request without applying it.", "validate_only"),
     option(
         "--wait-durable DOMAIN",
-        "Wait until the write is durable at this domain, such as global. Default: only at the controller that makes"
-        " it.",
+        "Wait until the write is durable at this domain, such as global. Default: wait only for the "
+        "controller that commits the write.",
         "durable_at",
     ),
     option(
         "--request-id ID",
-        "Request id of an earlier write whose outcome is unknown, to repeat it safely. Default: a new id.",
+        "Request ID of an earlier write with an unknown outcome, to retry it safely. Default: a new ID.",
         default=lambda: uuid.uuid4().hex,
         show_default=False,
     ),
 )
 etag_option = option(
     "--etag ETAG",
-    "Write only if the resource still has this etag (see `get … -o yaml`). Otherwise exit code 4.",
+    "Write only if the resource still has this etag (see `get … -o yaml`). Otherwise, fail with exit code 4.",
 )
-reason_option = option("--reason TEXT", "The reason, for the audit log.")
-required_reason_option = option("--reason TEXT", "The reason, for the audit log.", required=True)
-#: Where `reason_of_calls` keeps its value, in click's `meta`.
+reason_option = option("--reason TEXT", "Reason to record in the audit log.")
+required_reason_option = option(
+    "--reason TEXT", "Reason to record in the audit log.", required=True
+)
+#: The key in click's `meta` under which `metadata_reason_option` stores its value.
 REASON = "souverixctl.reason"
-#: For audited requests without a field for the reason. Commands with --dry-run get it by themselves.
-reason_of_calls = option(
+#: --reason for audited requests that have no reason field. Added automatically to commands with --dry-run.
+metadata_reason_option = option(
     "--reason TEXT",
-    "The reason, for the audit log.",
+    "Reason to record in the audit log.",
     expose_value=False,
     callback=lambda context, _, text: context.meta.update({REASON: text}),
 )
-#: Options of a write that changes an existing resource.
+#: Options for writes that modify an existing resource.
 change_options = combined(etag_option, write_options)
-#: Tags and labels of a resource that is written.
-own_tags_option = option(
+#: Options that set a resource's tags and labels.
+set_tags_option = option(
     "--tag TAG",
-    "A tag, for filters. Repeatable. Replaces all tags that the resource had.",
+    "Tag to set, for use in filters. Repeatable. Replaces all existing tags.",
     "tags",
     multiple=True,
 )
-own_labels_option = option(
+set_labels_option = option(
     "--label KEY=VALUE",
-    "A label. Repeatable. Replaces all labels that the resource had.",
+    "Label to set. Repeatable. Replaces all existing labels.",
     "labels",
     multiple=True,
 )
-#: Tags as a filter of a list.
-with_tags_option = option(
-    "--tag TAG", "Only those with this tag. Repeatable; all tags must match.", "tags", multiple=True
+#: Filters a list by tag.
+tag_filter_option = option(
+    "--tag TAG", "Filter by tag. Repeatable; all tags must match.", "tags", multiple=True
 )
 
 
@@ -95,34 +97,37 @@ _CONDITIONS = "souverixctl.conditions"
 
 
 def selector_option(**attributes: Any) -> Decorator:
-    """Returns the option -l, whose value is a `Selector`. `attributes` are those of `click.option`."""
-    help = "Only those whose labels match, such as site=harbour, 'tier in (edge,core)' or '!retired'. Commas mean and."
+    """Returns the -l option, whose value is a `Selector`. `attributes` are passed to `click.option`."""
+    help = (
+        "Label selector, such as site=harbour, 'tier in (edge,core)' or '!retired'. All comma-separated "
+        "requirements must match."
+    )
     return option("-l --selector SELECTOR", help, type=parse_selector, **attributes)
 
 
-def as_condition(text_of: Callable[[Any], str]) -> dict[str, Any]:
-    """Returns the attributes of an option that adds a condition to --filter. `text_of` makes it from the value."""
+def as_condition(format_condition: Callable[[Any], str]) -> dict[str, Any]:
+    """Returns click attributes for an option that adds the condition `format_condition(value)` to --filter."""
 
     def store(context: click.Context, option: click.Parameter, value: Any) -> None:
         if value:
-            context.meta.setdefault(_CONDITIONS, []).append(text_of(value))
+            context.meta.setdefault(_CONDITIONS, []).append(format_condition(value))
 
     return {"is_eager": True, "expose_value": False, "callback": store}
 
 
-def _with_conditions(
+def _append_conditions(
     context: click.Context, option: click.Parameter, text: str | None
 ) -> str | None:
-    """Joins --filter and the conditions. AND has the lowest precedence in filters, so no part needs parentheses."""
+    """Appends the conditions to --filter. No parentheses are needed, because AND has the lowest precedence."""
     conditions = context.meta.get(_CONDITIONS)
     return " AND ".join(filter(None, [text, *conditions])) if conditions else text
 
 
 def node_filter_options(field: str) -> Decorator:
-    """Returns --filter and -l for nodes. Verbs get both as one `field`, so that none can overlook the selector."""
-    help = "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7'."
+    """Returns --filter and -l for nodes. Both are combined into `field`, so a command cannot ignore the selector."""
+    help = "Node filter, such as 'mode = AUTONOMOUS AND version < 1.4.7'."
     return combined(
-        option("--filter FILTER", help, field, callback=_with_conditions),
+        option("--filter FILTER", help, field, callback=_append_conditions),
         selector_option(**as_condition(Selector.as_filter)),
     )
 
@@ -276,7 +281,7 @@ def name_argument(
         metavar=metavar if required else f"[{metavar}]",
         required=required,
         callback=complete,
-        shell_complete=completion.names(pattern),
+        shell_complete=completion.name_completer(pattern),
     )
 
 

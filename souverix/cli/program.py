@@ -10,7 +10,7 @@ from importlib.util import resolve_name
 import click
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.global_options import Format, global_options, settings_of
+from souverix.cli.global_options import Format, get_global_settings, global_options
 from souverix.cli.groups import Group
 from souverix.settings.commands import DeferredCommand
 
@@ -135,7 +135,7 @@ def _print_version(context: click.Context, option: click.Parameter, is_given: bo
     from souverix.cli.output.output import Output
 
     version, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
-    output = Output(Format(settings_of(context).get("output", Format.TABLE)))
+    output = Output(Format(get_global_settings(context).get("output", Format.TABLE)))
     if output.is_table:
         click.echo(f"{PROGRAM} {version} (gRPC {grpc})")
     else:

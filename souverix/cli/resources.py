@@ -16,9 +16,16 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.component_options import ComponentEdits, reported_components
-from souverix.cli.confirmation import FEW_NODES, Subtree, any_of, confirm, dry_run, yes_option
-from souverix.cli.documents import Encrypt, read_resource, refuse_secret
+from souverix.cli.component_options import ComponentEdits, fetch_reported_components
+from souverix.cli.confirmation import (
+    MAX_NODES_WITHOUT_PROMPT,
+    Subtree,
+    any_of,
+    confirm,
+    dry_run,
+    yes_option,
+)
+from souverix.cli.documents import Encrypt, read_resource, reject_secret
 from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
@@ -216,7 +223,7 @@ class Resource:
         def count_nodes() -> int | None:
             try:
                 count = Subtree(_domain_of(name)).count(session)
-                if count is not None and count <= FEW_NODES:
+                if count is not None and count <= MAX_NODES_WITHOUT_PROMPT:
                     return count
                 changed = self.changed_nodes(*versions())
                 return changed.count(session) if changed else 0
@@ -224,7 +231,7 @@ class Resource:
                 return None
 
         count = count_nodes()
-        if (count is None or count > FEW_NODES) and not (
+        if (count is None or count > MAX_NODES_WITHOUT_PROMPT) and not (
             option_values["yes"] or option_values["validate_only"]
         ):
             dry_run(session, request)  # Nobody is asked about a write that would be refused.
@@ -278,7 +285,7 @@ class Resource:
 
         Raises `BadInput` for the options that select among many, except for those `allowed`.
         """
-        listing.refuse_selector(option_values)
+        listing.reject_selector(option_values)
         options.refuse_others("a name", "name", "watch", *allowed)
         return bool(option_values.get("watch"))
 
@@ -343,7 +350,7 @@ class Resource:
         spec, impact = resource.spec, self.node_impact
 
         def find_components() -> set[str]:
-            return set(spec.components) or reported_components(
+            return set(spec.components) or fetch_reported_components(
                 session,
                 domain=_domain_of(resource.name),
                 include_subtree=True,
@@ -496,9 +503,9 @@ def _domain_of(name: str) -> str:
 def _encryption(session: Session, name: str, option_values: Mapping[str, Any]) -> Encrypt:
     """Returns what encrypts secrets for the domain of the resource with this name, if it can have any."""
     if not name or "key_holder" not in option_values:
-        return refuse_secret
+        return reject_secret
     from souverix.cli.encryption import (
-        for_domain,  # Not at the top: most commands need no cryptography.
+        domain_encryptor,  # Not at the top: most commands need no cryptography.
     )
 
-    return for_domain(session, name.split("/")[1], option_values["key_holder"])
+    return domain_encryptor(session, name.split("/")[1], option_values["key_holder"])

@@ -16,9 +16,9 @@ import click
 
 from souverix.cli import completion
 from souverix.cli.connection import Connection, client_context, context_fields
-from souverix.cli.global_options import LIST_FORMATS, Format, global_options, settings_of
+from souverix.cli.global_options import LIST_FORMATS, Format, get_global_settings, global_options
 from souverix.cli.groups import Group
-from souverix.cli.options import REASON, reason_of_calls
+from souverix.cli.options import REASON, metadata_reason_option
 from souverix.cli.output.output import Output
 from souverix.cli.renewal import renew_if_due
 from souverix.client import Context, Refused, audit_reason
@@ -130,7 +130,7 @@ class Verb(click.Command):
         super().__init__(*args, **attributes)
         flags = {flag for each in self.params for flag in each.opts}
         if "--dry-run" in flags and "--reason" not in flags:  # Every write takes a reason.
-            reason_of_calls(self)
+            metadata_reason_option(self)
         output_type = next((option.type for option in self.params if option.name == "output"), None)
         self._list_formats = output_type.choices if isinstance(output_type, click.Choice) else ()
         for parameter in self.params:
@@ -145,10 +145,10 @@ class Verb(click.Command):
         """Runs the verb. Raises `BadInput` for a format that it does not have, and afterwards `WaitedTooLong` if a
         write was not durable in time.
         """
-        format = settings_of(ctx).get("output")
+        format = get_global_settings(ctx).get("output")
         if format in LIST_FORMATS and format not in self._list_formats:
             raise BadInput(f"{ctx.command_path} has no rows for -o {format}", "use -o json")
-        with closing(Session(settings_of(ctx), ctx.command_path)) as session:
+        with closing(Session(get_global_settings(ctx), ctx.command_path)) as session:
             self.run(session, ctx, "command-line")
             session.check_durability()
 

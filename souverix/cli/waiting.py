@@ -12,7 +12,7 @@ import click
 from google.protobuf.duration_pb2 import Duration
 
 from souverix.cli import options, verbs
-from souverix.cli.global_options import settings_of
+from souverix.cli.global_options import get_global_settings
 from souverix.cli.output.times import seconds_of
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
@@ -53,7 +53,7 @@ def add_wait(
     def run(session: Session, name: str, conditions: Sequence[str], wait_timeout: Duration) -> None:
         if DELETE in conditions and len(conditions) > 1:
             raise BadInput("--for delete cannot be combined with another condition", "remove one")
-        typed = settings_of(click.get_current_context()).maps[0]
+        typed = get_global_settings(click.get_current_context()).maps[0]
         if "timeout" in typed and not options.is_given("wait_timeout"):
             limit = format_duration(seconds_of(wait_timeout))
             session.output.warn(
@@ -178,14 +178,14 @@ class _Comparison:
         if enum is not None:
             names = {each.name: enum_name(enum, each.number) for each in enum.values if each.number}
             choices = {
-                options.plain(form): short
+                options.to_kebab_case(form): short
                 for full, short in names.items()
                 for form in (full, short)
             }
-        if options.plain(self._value) not in choices:
+        if options.to_kebab_case(self._value) not in choices:
             known = ", ".join(dict.fromkeys(choices.values()))
             raise BadInput(f"{self._path} is never {self._value!r}", f"use one of {known}")
-        return choices[options.plain(self._value)]
+        return choices[options.to_kebab_case(self._value)]
 
     def mismatch(self, resource: Any) -> str:
         """Returns what the field is instead, or "" if it is as wanted. A field without a value matches neither way."""

@@ -12,11 +12,11 @@ from unittest import mock
 
 import pytest
 
-from souverix.cli.confirmation import FEW_NODES
+from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import Controller, Fleet
 
-MANY = FEW_NODES + 1
+MANY = MAX_NODES_WITHOUT_PROMPT + 1
 
 
 @pytest.fixture(autouse=True)

@@ -20,7 +20,7 @@ from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.commands.supply.artifacts import POLICIES as SUPPLY_POLICIES
 from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.commands.trust.attestation import POLICIES as ATTESTATION_POLICIES
-from souverix.cli.documents import parse_into, placed, read_documents
+from souverix.cli.documents import parse_into, prefix_errors, read_documents
 from souverix.cli.resources import COMPUTED, Resource
 from souverix.client.errors import BadInput, ClientError
 
@@ -89,7 +89,7 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
     declarations: dict[str, Declaration] = {}
     for file in find_resource_files(path):
         for location, document in read_documents(str(file), _reject_plaintext_secret):
-            with placed(location):
+            with prefix_errors(location):
                 if set(document) == {"owner"}:
                     owners[_parse_owner(document["owner"])] = location
                     continue
@@ -187,7 +187,7 @@ def parse_declaration(document: Mapping[str, Any], where: str) -> Declaration:
         )
     resource = kind.message()
     parse_into(content, resource, field)
-    with placed(f"{field}.name"):
+    with prefix_errors(f"{field}.name"):
         resource.name = options.full_name(kind.names, resource.name, kind.listed_by)
     paths = (
         ["spec"] if kind in POLICY_KINDS else _iter_field_paths(content, kind.message.DESCRIPTOR)

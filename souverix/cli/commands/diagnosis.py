@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.options import plain
+from souverix.cli.options import to_kebab_case
 from souverix.cli.output.output import as_document as message_as_document
 from souverix.cli.session import Session, Verb
 from souverix.client import Context
@@ -111,6 +111,7 @@ def _check_role(answer: Answer) -> Finding:
             Step.ROLE, Outcome.FAILED, f"{answer.principal} has no roles on this controller", fix
         )
     roles = (
-        f"{plain(enum_field_name(grant, 'role'))} of {grant.domain}" for grant in answer.grants
+        f"{to_kebab_case(enum_field_name(grant, 'role'))} of {grant.domain}"
+        for grant in answer.grants
     )
     return Finding(Step.ROLE, Outcome.OK, ", ".join(roles))

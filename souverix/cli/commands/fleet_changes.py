@@ -22,7 +22,7 @@ from souverix.cli.commands.declarations import (
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
 from souverix.cli.confirmation import Subtree, any_of
-from souverix.cli.listing import items_of
+from souverix.cli.listing import list_items
 from souverix.cli.requests import fill
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
@@ -245,4 +245,4 @@ def list_resources(session: Session, kind: Resource, **fields: Any) -> Sequence[
     if "conflicted_aspects" in kind.message.DESCRIPTOR.fields_by_name:
         mask.paths.append("conflicted_aspects")
     fill(request, {"read_mask": mask, **fields})
-    return items_of(session.connection.fetch_all(request))
+    return list_items(session.connection.fetch_all(request))

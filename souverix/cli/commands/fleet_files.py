@@ -34,7 +34,7 @@ from souverix.cli.commands.fleet_rollouts import (
     find_unfinished_rollouts,
     preview_policy_change,
 )
-from souverix.cli.confirmation import FEW_NODES, confirm, yes_option
+from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, yes_option
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import as_document, styled
@@ -105,7 +105,7 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool, thorough: b
 @click.command("apply", cls=Verb)
 @_diff_options
 @yes_option
-@options.reason_of_calls
+@options.metadata_reason_option
 def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool) -> None:
     """Make the fleet match the files in a directory. The changes are printed first, as with `diff`.
 
@@ -136,7 +136,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     if not changes:
         return
     node_count = count_affected_nodes(session, changes)
-    if node_count is None or node_count > FEW_NODES:
+    if node_count is None or node_count > MAX_NODES_WITHOUT_PROMPT:
         confirm(session, node_count, {"yes": yes})
     elif sys.stdin.isatty() and not yes:
         click.confirm(f"Apply {counted(len(changes), 'change')}?", abort=True, err=True)

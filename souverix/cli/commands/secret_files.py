@@ -12,12 +12,12 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.declarations import find_resource_files, parse_declaration
 from souverix.cli.documents import (
     Encrypt,
-    names_in_configuration,
-    placed,
+    path_within_configuration,
+    prefix_errors,
     read_documents,
     read_text,
 )
-from souverix.cli.encryption import for_domain, for_node
+from souverix.cli.encryption import domain_encryptor, node_encryptor
 from souverix.cli.output.yaml_dialect import Loader
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
@@ -51,8 +51,8 @@ def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> Non
     @cache
     def encryption_for(collection: str, name: str) -> Encrypt:
         if collection == "nodes":
-            return for_node(session, f"nodes/{name}")
-        return for_domain(session, name, key_holder)
+            return node_encryptor(session, f"nodes/{name}")
+        return domain_encryptor(session, name, key_holder)
 
     count = sum(_encrypt_file(file, encryption_for) for file in find_resource_files(path))
     session.output.note(f"{counted(count, 'secret')} encrypted", "")
@@ -67,7 +67,7 @@ def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> 
     trees = [tree for tree in yaml.compose_all(text, Loader) if isinstance(tree, yaml.MappingNode)]
     replacements: dict[tuple[int, int], str] = {}
     for (location, document), tree in zip(documents, trees, strict=True):
-        with placed(location):
+        with prefix_errors(location):
             for names, node in _find_secrets(tree, ()):
                 start = node.start_mark.index
                 span = start, start + len(text[start : node.end_mark.index].rstrip())
@@ -81,7 +81,7 @@ def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> 
                     "/"
                 )
                 replacements[span] = encryption_for(collection, name)(
-                    node.value, names_in_configuration(names)
+                    node.value, path_within_configuration(names)
                 )
     for (start, end), value in sorted(replacements.items(), reverse=True):
         text = f'{text[:start]}"{value}"{text[end:]}'

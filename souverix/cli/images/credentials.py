@@ -1,6 +1,6 @@
-"""Finds the login and the authorities of a registry where podman and Docker keep them.
+"""Finds registry credentials and CA certificates in the locations that podman and Docker use.
 
-The sources are containers-auth.json(5) and containers-certs.d(5).
+See containers-auth.json(5) and containers-certs.d(5).
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from souverix.trust.bounded_files import read_bounded
 
 MAX_AUTH_FILE_BYTES = 1024 * 1024
 
-#: A helper may wait for its user to unlock a key ring.
+#: A credential helper may wait for the user to unlock a keyring.
 HELPER_TIMEOUT_S = 120.0
 
 
-class Login(NamedTuple):
-    """What a user has for a registry."""
+class RegistryCredentials(NamedTuple):
+    """A user's registry credentials."""
 
     user: str
     secret: str
-    #: True: the secret is a refresh token of OAuth 2, not a password.
+    #: Whether `secret` is an OAuth 2 refresh token rather than a password.
     is_token: bool = False
 
     def __repr__(self) -> str:
@@ -35,18 +35,22 @@ class Login(NamedTuple):
 
     @property
     def basic(self) -> str:
-        """The value of the header Authorization (RFC 7617)."""
+        """The Authorization header value for Basic authentication (RFC 7617)."""
         return f"Basic {base64.b64encode(f'{self.user}:{self.secret}'.encode()).decode()}"
 
 
-def find_login(host: str, repository: str, auth_file: Path | None) -> Login | None:
-    """Returns the login from the first file that has one for a repository. Raises BadInput and FilesUnusable."""
+def find_credentials(
+    host: str, repository: str, auth_file: Path | None
+) -> RegistryCredentials | None:
+    """Returns a repository's credentials from the first auth file that has any. Raises BadInput and FilesUnusable."""
     for path in [auth_file] if auth_file else filter(os.path.isfile, _auth_files()):
         try:
-            login = _login_in(json.loads(read_bounded(path, MAX_AUTH_FILE_BYTES)), host, repository)
+            login = _lookup_credentials(
+                json.loads(read_bounded(path, MAX_AUTH_FILE_BYTES)), host, repository
+            )
         except (ValueError, TypeError, AttributeError) as error:
             raise BadInput(
-                f"{path} is not a valid file of logins", f"log in again: podman login {host}"
+                f"{path} is not a valid registry auth file", f"log in again: podman login {host}"
             ) from error
         if login:
             return login
@@ -54,15 +58,17 @@ def find_login(host: str, repository: str, auth_file: Path | None) -> Login | No
 
 
 def tls_context(host: str, ca_file: Path | None) -> ssl.SSLContext:
-    """Returns a context that trusts the system's authorities, and those for this registry. Raises BadInput."""
+    """Returns a TLS context that trusts the system CAs and the registry's own CAs. Raises BadInput."""
     context = ssl.create_default_context()
-    roots = (_config_home() / "containers", Path("/etc/containers"), Path("/etc/docker"))
-    installed = [path for root in roots for path in (root / "certs.d" / host).glob("*.crt")]
-    for path in [ca_file] if ca_file else installed:
+    config_dirs = (_config_home() / "containers", Path("/etc/containers"), Path("/etc/docker"))
+    installed_ca_files = [
+        path for root in config_dirs for path in (root / "certs.d" / host).glob("*.crt")
+    ]
+    for path in [ca_file] if ca_file else installed_ca_files:
         try:
             context.load_verify_locations(path)
         except OSError as error:
-            raise BadInput(f"{path} has no readable certificates in PEM: {error}") from error
+            raise BadInput(f"failed to load PEM certificates from {path}: {error}") from error
     return context
 
 
@@ -80,32 +86,32 @@ def _auth_files() -> list[Path]:
     ]
 
 
-def _login_in(document: Any, host: str, repository: str) -> Login | None:
+def _lookup_credentials(document: Any, host: str, repository: str) -> RegistryCredentials | None:
     if helper := document.get("credHelpers", {}).get(host):
-        return _ask_helper(helper, host)
-    entries = {_scope(name): entry for name, entry in document.get("auths", {}).items()}
+        return _run_credential_helper(helper, host)
+    entries = {_entry_scope(name): entry for name, entry in document.get("auths", {}).items()}
     scope = f"{host}/{repository}"
     while scope and scope not in entries:
         scope = scope.rpartition("/")[0]
     entry = entries.get(scope, {})
     user, _, password = base64.b64decode(entry.get("auth", "")).decode().partition(":")
     if token := entry.get("identitytoken"):
-        return Login(user, token, is_token=True)
+        return RegistryCredentials(user, token, is_token=True)
     if user:
-        return Login(user, password)
+        return RegistryCredentials(user, password)
     store = document.get("credsStore")
-    return _ask_helper(store, host) if scope and store else None
+    return _run_credential_helper(store, host) if scope and store else None
 
 
-def _scope(name: str) -> str:
-    """Returns the host, or the host and path, that an entry is for. Older entries are URLs."""
+def _entry_scope(name: str) -> str:
+    """Returns the host or host/path that an auth file entry applies to. Legacy entries are URLs."""
     return name.partition("://")[2].partition("/")[0] or name
 
 
-def _ask_helper(helper: str, server: str) -> Login | None:
+def _run_credential_helper(helper: str, server: str) -> RegistryCredentials | None:
     program = f"docker-credential-{helper}"
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [program, "get"],
             input=server,
             capture_output=True,
@@ -114,9 +120,9 @@ def _ask_helper(helper: str, server: str) -> Login | None:
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise BadInput(f"{program} has the login for {server}, but failed: {error}") from error
-    if done.returncode:
+        raise BadInput(f"credential helper {program} failed for {server}: {error}") from error
+    if result.returncode:
         return None
-    reply = json.loads(done.stdout)
+    reply = json.loads(result.stdout)
     user = reply.get("Username", "")
-    return Login(user, reply.get("Secret", ""), is_token=user == "<token>")
+    return RegistryCredentials(user, reply.get("Secret", ""), is_token=user == "<token>")

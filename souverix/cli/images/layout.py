@@ -1,4 +1,4 @@
-"""An image in a directory (OCI Image Layout Specification 1.1), as skopeo, oras, podman and cosign write it."""
+"""Reads images from a directory written by skopeo, oras, podman or cosign (OCI Image Layout Specification 1.1)."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
-from souverix.cli.images.source import COSIGN_SUFFIXES, Chunks, Source, joined, tag_of
+from souverix.cli.images.source import COSIGN_SUFFIXES, Chunks, Source, fallback_tag, join_chunks
 from souverix.client.errors import BadInput
 from souverix.formats import oci
 
 PREFIX = "oci:"
 
-#: Larger blobs are not searched for a subject. The manifest of a signature has 1 kB.
+#: Larger blobs are skipped when searching for referrers. A signature manifest is about 1 kB.
 MAX_REFERRER_BYTES = 64 * 1024
 
-PIECE_BYTES = 1024 * 1024
+CHUNK_BYTES = 1024 * 1024
 
 _REFERENCE = re.compile(r"(.*?)(?::([^:/@]+))?(?:@(sha256:[0-9a-f]{64}))?\Z", re.DOTALL)
 
-#: How `cosign save` marks the signatures and attestations of cosign 2.
+#: The annotation values that `cosign save` uses for cosign 2 signatures and attestations.
 _COSIGN_KINDS = ("dev.cosignproject.cosign/sigs", "dev.cosignproject.cosign/atts")
 
 
 class Layout(Source):
-    """The image oci:DIRECTORY[:TAG][@DIGEST]. A layout with one image needs neither tag nor digest."""
+    """An image referenced as oci:DIRECTORY[:TAG][@DIGEST]. Tag and digest are optional if the layout has one image."""
 
     def __init__(self, reference: str) -> None:
         directory, self.tag, self.digest = _REFERENCE.findall(reference.removeprefix(PREFIX))[0]
@@ -35,51 +35,54 @@ class Layout(Source):
         if not (self._directory / "index.json").is_file():
             raise BadInput(
                 f"{self._directory} is not an OCI layout: it has no index.json",
-                "give the directory; unpack an archive with tar first",
+                "specify the layout directory; if you have an archive, extract it with tar first",
             )
         index = oci.parse(self._read(self._directory / "index.json"))
         self._entries = index.manifests if isinstance(index, oci.Index) else ()
 
     def resolve(self) -> tuple[str, bytes]:
-        """See `Source.resolve`. It takes the image's tag from the layout, if the user gave none. Raises BadInput."""
+        """See `Source.resolve`. Uses the tag in the layout if the reference has none. Raises BadInput."""
         if not self.digest:
             images = [entry for entry in self._entries if self._is_image(entry)]
-            named = [entry for entry in images if self.tag in ("", _tag(entry))]
-            if len({entry.digest for entry in named}) != 1:
-                offered = ", ".join(_tag(entry) or entry.digest for entry in images)
+            matches = [entry for entry in images if self.tag in ("", _entry_tag(entry))]
+            if len({entry.digest for entry in matches}) != 1:
+                available = ", ".join(_entry_tag(entry) or entry.digest for entry in images)
                 raise BadInput(
-                    f"the reference names no single image of {self._directory}, which has: {offered[:500] or 'none'}",
-                    "write oci:DIRECTORY:TAG or oci:DIRECTORY@DIGEST",
+                    f"the reference must match exactly one image in {self._directory}; available "
+                    f"images: {available[:500] or 'none'}",
+                    "use oci:DIRECTORY:TAG or oci:DIRECTORY@DIGEST",
                 )
-            self.digest, self.tag = named[0].digest, _tag(named[0])
+            self.digest, self.tag = matches[0].digest, _entry_tag(matches[0])
         return self.digest, self.manifest(self.digest)
 
     def manifest(self, digest: str) -> bytes:
         """See `Source.manifest`."""
-        return joined(self.blob(digest), oci.MAX_DOCUMENT_BYTES, digest)
+        return join_chunks(self.blob(digest), oci.MAX_DOCUMENT_BYTES, digest)
 
     def blob(self, digest: str) -> Chunks:
         """See `Source.blob`. Raises BadInput."""
         path = self._directory / "blobs" / digest.replace(":", "/")
         if not path.is_file():
             raise BadInput(
-                f"{self._directory} lacks {digest}",
-                "copy the whole image, or choose the platforms that it has with --architecture",
+                f"blob {digest} not found in {self._directory}",
+                "copy the complete image, or use --architecture to select the platforms that are present",
             )
-        return _chunks(path)
+        return _read_chunks(path)
 
     def attached(self, digest: str) -> Iterator[bytes]:
         """See `Source.attached`."""
-        tags = [tag_of(digest) + suffix for suffix in COSIGN_SUFFIXES]
+        tags = [fallback_tag(digest) + suffix for suffix in COSIGN_SUFFIXES]
         for entry in self._entries:
             is_saved = digest == self.digest and entry.annotations.get("kind") in _COSIGN_KINDS
-            if is_saved or _tag(entry) in tags:
+            if is_saved or _entry_tag(entry) in tags:
                 yield self.manifest(entry.digest)
-        yield from (self._read(path) for path, about in self._referrers.items() if about == digest)
+        yield from (
+            self._read(path) for path, subject in self._referrers.items() if subject == digest
+        )
 
     @cached_property
     def _referrers(self) -> dict[Path, str]:
-        """The manifests that have a subject, with its digest. `cosign save` does not list them in index.json."""
+        """The subject digest of each referrer manifest, by path. `cosign save` omits referrers from index.json."""
         subjects = {}
         for path in sorted(self._directory.glob("blobs/sha256/*")):
             if path.is_file() and path.stat().st_size <= MAX_REFERRER_BYTES:
@@ -92,22 +95,24 @@ class Layout(Source):
     def _is_image(self, entry: oci.Descriptor) -> bool:
         return not (
             entry.annotations.get("kind") in _COSIGN_KINDS
-            or _tag(entry).startswith("sha256-")
+            or _entry_tag(entry).startswith("sha256-")
             or self._directory / "blobs" / entry.digest.replace(":", "/") in self._referrers
-            or (entry.architecture and not _tag(entry) and any(map(_tag, self._entries)))
+            or (
+                entry.architecture and not _entry_tag(entry) and any(map(_entry_tag, self._entries))
+            )
         )
 
     @staticmethod
     def _read(path: Path) -> bytes:
-        return joined(_chunks(path), oci.MAX_DOCUMENT_BYTES, str(path))
+        return join_chunks(_read_chunks(path), oci.MAX_DOCUMENT_BYTES, str(path))
 
 
-def _tag(entry: oci.Descriptor) -> str:
-    """Some tools write the whole name of the image in place of its tag."""
+def _entry_tag(entry: oci.Descriptor) -> str:
+    """Returns an index entry's tag. Some tools store the full image name instead of just the tag."""
     return entry.annotations.get("org.opencontainers.image.ref.name", "").rpartition(":")[2]
 
 
-def _chunks(path: Path) -> Chunks:
+def _read_chunks(path: Path) -> Chunks:
     with path.open("rb") as file:
-        while chunk := file.read(PIECE_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             yield chunk

@@ -1,4 +1,4 @@
-"""HTTP to a registry: TLS, proxies, redirects and logins. Each answer is limited in size and time."""
+"""A registry HTTP client with TLS, proxies, redirects and authentication. Responses have size and time limits."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from typing import Any
 import httpx
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.images.credentials import Login, find_login, tls_context
-from souverix.cli.images.source import Chunks, joined
+from souverix.cli.images.credentials import RegistryCredentials, find_credentials, tls_context
+from souverix.cli.images.source import Chunks, join_chunks
 from souverix.client.errors import BadInput, ClientError
 from souverix.dial.proxies import httpx_options, ip_of
 
-#: Longest wait for a connection or for the next bytes.
+#: Connect and read timeout.
 TIMEOUT_S = 60.0
 
-#: An answer that is slower on average is given up. A link of 32 kbit/s is four times as fast.
+#: Responses with a lower average rate are aborted. A 32 kbit/s link is four times as fast.
 MIN_BYTES_PER_S = 1000
 
-#: Registries send their blobs from object stores, with one or two redirects.
+#: Registries typically serve blobs from object storage, after one or two redirects.
 MAX_REDIRECTS = 5
 
-#: Largest token or error message.
+#: Maximum size of a token or error response.
 MAX_REPLY_BYTES = 64 * 1024
 
 _PARAMETER = re.compile(r'(\w+)=(?:"([^"]*)"|([^\s,]*))')
@@ -39,16 +39,16 @@ _TOKEN = re.compile(r"[!-~]+")
 
 
 class RegistryUnavailable(ClientError):
-    """A registry cannot be reached, or has stopped answering. Trying again may help."""
+    """A registry is unreachable or has stopped responding. The operation can be retried."""
 
     exit_code = ExitCode.UNAVAILABLE
 
 
 class RegistryClient:
-    """Reads from one repository. Its methods raise BadInput, FilesUnusable, InvalidImage and RegistryUnavailable.
+    """Reads from one repository. Methods raise BadInput, FilesUnusable, InvalidImage and RegistryUnavailable.
 
-    It logs in when the registry asks for that, with a password or with a token that it gets for the password
-    (Distribution's Token Authentication Specification). A login never follows a redirect to another server.
+    The client authenticates when challenged, using Basic authentication or a bearer token (Distribution's Token
+    Authentication Specification). Credentials are never sent to another server after a redirect.
     """
 
     def __init__(
@@ -73,14 +73,14 @@ class RegistryClient:
 
     @contextmanager
     def get(self, path: str, headers: Mapping[str, str]) -> Iterator[httpx.Response]:
-        """Returns the answer for a path in the repository, with any status, for `body` to read. Raises ClientError."""
+        """Requests a path in the repository and yields the unread response, whatever its status. Raises ClientError."""
         try:
             with ExitStack() as responses:
                 response = responses.enter_context(closing(self._get(path, headers)))
-                is_own = _origin(response.url) == _origin(self._url)
+                is_registry_origin = _origin(response.url) == _origin(self._url)
                 if (
                     response.status_code == HTTPStatus.UNAUTHORIZED
-                    and is_own
+                    and is_registry_origin
                     and self._log_in(response)
                 ):
                     response = responses.enter_context(closing(self._get(path, headers)))
@@ -89,43 +89,52 @@ class RegistryClient:
             raise self._explained(error) from error
 
     def body(self, response: httpx.Response) -> Chunks:
-        """Yields the content of an answer as it was sent, not decompressed. Raises RegistryUnavailable."""
+        """Yields the raw response body, without decompressing it. Raises RegistryUnavailable."""
         deadline_s = time.monotonic() + TIMEOUT_S
         for chunk in response.iter_raw():
             deadline_s += len(chunk) / MIN_BYTES_PER_S
             if time.monotonic() > deadline_s:
                 raise RegistryUnavailable(
-                    f"{self._host} sends less than {MIN_BYTES_PER_S} bytes a second"
+                    f"download from {self._host} is too slow (less than {MIN_BYTES_PER_S} bytes per second)"
                 )
             yield chunk
 
     def refusal(self, response: httpx.Response, what: str) -> ClientError:
-        """Returns the error for an answer that is no success."""
+        """Converts an unsuccessful response to an error. `description` identifies the requested object."""
         status = response.status_code
         match self._json(response):
             case {"errors": [{"message": str(message)}, *_]}:
                 reason = f"{status}, {message[:200]}"
             case _:
                 reason = str(status)
-        text = f"{self._host} does not give {what} of {self._repository} ({reason})"
+        text = f"failed to fetch {what} from {self._host}/{self._repository} ({reason})"
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            who = f"the login of {self._login.user}" if self._login else "no login"
+            auth_status = (
+                f"using the credentials for {self._login.user}"
+                if self._login
+                else "no credentials found"
+            )
             return BadInput(
-                f"{text}; {who} was found", f"check the name, and log in: podman login {self._host}"
+                f"{text}; {auth_status}",
+                f"check the image name, and log in: podman login {self._host}",
             )
         if status == HTTPStatus.TOO_MANY_REQUESTS or response.is_server_error:
-            return RegistryUnavailable(text, "run the command again later: it continues")
+            return RegistryUnavailable(text, "rerun the command later to resume")
         return BadInput(text)
 
     @cached_property
-    def _login(self) -> Login | None:
-        return find_login(self._host, self._repository, self._auth_file)
+    def _login(self) -> RegistryCredentials | None:
+        return find_credentials(self._host, self._repository, self._auth_file)
 
     def _get(self, path: str, headers: Mapping[str, str]) -> httpx.Response:
         try:
             return self._send(self._url.join(path), headers, self._url, self._authorization)
         except httpx.ConnectError as error:
-            if not (self._url.scheme == "https" and _lacks_tls(error) and _is_loopback(self._url)):
+            if not (
+                self._url.scheme == "https"
+                and _is_plaintext_response(error)
+                and _is_loopback(self._url)
+            ):
                 raise
         self._url = self._url.copy_with(scheme="http")
         return self._get(path, headers)
@@ -134,15 +143,18 @@ class RegistryClient:
         self,
         url: httpx.URL,
         headers: Mapping[str, str],
-        owner: httpx.URL,
+        auth_url: httpx.URL,
         authorization: str,
         form: Mapping[str, str] | None = None,
     ) -> httpx.Response:
-        """Follows redirects. Only the server of `owner` gets `authorization`, and only the first gets `form`."""
+        """Sends a request and follows redirects.
+
+        `authorization` is sent only to the origin of `auth_url`, and `form` only with the first request.
+        """
         for _ in range(MAX_REDIRECTS + 1):
             if url.scheme not in ("https", self._url.scheme):
-                raise BadInput(f"{self._host} refers to {url.host[:100]} without TLS")
-            is_owner = authorization and _origin(url) == _origin(owner)
+                raise BadInput(f"{self._host} redirected to a non-TLS URL on {url.host[:100]}")
+            sends_credentials = authorization and _origin(url) == _origin(auth_url)
             request = httpx.Request(
                 "POST" if form else "GET",
                 url,
@@ -151,7 +163,7 @@ class RegistryClient:
                     "User-Agent": "souverixctl",
                     "Accept-Encoding": "identity",
                     **headers,
-                    **({"Authorization": authorization} if is_owner else {}),
+                    **({"Authorization": authorization} if sends_credentials else {}),
                 },
                 extensions={"timeout": httpx.Timeout(TIMEOUT_S).as_dict()},
             )
@@ -160,10 +172,10 @@ class RegistryClient:
                 return response
             response.close()
             url, form = url.join(response.headers["Location"]), None
-        raise BadInput(f"{self._host} redirects more than {MAX_REDIRECTS} times")
+        raise BadInput(f"too many redirects from {self._host} (limit {MAX_REDIRECTS})")
 
     def _client(self, url: httpx.URL) -> httpx.Client:
-        """Each server has its own client, because each may have another proxy."""
+        """Returns the HTTP client for a URL's origin. Origins have separate clients because proxies may differ."""
         if _origin(url) not in self._clients:
             proxy = (
                 {"trust_env": False} if _is_loopback(url) else httpx_options(str(url), os.environ)
@@ -172,23 +184,25 @@ class RegistryClient:
         return self._clients[_origin(url)]
 
     def _log_in(self, response: httpx.Response) -> bool:
-        """Answers the challenge of a refusal. Returns whether there is something new to try."""
+        """Handles an authentication challenge. Returns whether there are new credentials to retry with."""
         challenges = response.headers.get_list("WWW-Authenticate")
-        schemes = {each.partition(" ")[0].lower(): each for each in challenges}
-        before = self._authorization
+        schemes = {challenge.partition(" ")[0].lower(): challenge for challenge in challenges}
+        previous_authorization = self._authorization
         if "bearer" in schemes:
-            found = _PARAMETER.findall(schemes["bearer"])
-            parameters = {name.lower(): quoted or bare for name, quoted, bare in found}
+            matches = _PARAMETER.findall(schemes["bearer"])
+            parameters = {name.lower(): quoted or bare for name, quoted, bare in matches}
             self._authorization = f"Bearer {self._token(parameters)}"
         elif "basic" in schemes and self._login:
             self._authorization = self._login.basic
-        return self._authorization != before
+        return self._authorization != previous_authorization
 
     def _token(self, challenge: Mapping[str, str]) -> str:
         realm, login = httpx.URL(challenge.get("realm", "")), self._login
         if not realm.host:
-            raise BadInput(f"{self._host} asks for a token, but names no server that issues it")
-        asked = {
+            raise BadInput(
+                f"{self._host} requires a token, but its challenge does not specify a token server"
+            )
+        parameters = {
             "service": challenge.get("service", ""),
             "scope": f"repository:{self._repository}:pull",
         }
@@ -198,42 +212,40 @@ class RegistryClient:
                 "refresh_token": login.secret,
                 "client_id": "souverixctl",
             }
-            response = self._send(realm, {}, realm, "", asked | grant)
+            response = self._send(realm, {}, realm, "", parameters | grant)
         else:
             response = self._send(
-                realm.copy_merge_params(asked), {}, realm, login.basic if login else ""
+                realm.copy_merge_params(parameters), {}, realm, login.basic if login else ""
             )
         with closing(response):
             if not response.is_success:
-                raise self.refusal(response, "a token for the images")
+                raise self.refusal(response, "a pull token")
             reply = self._json(response)
         token = reply.get("token") or reply.get("access_token") if isinstance(reply, dict) else None
         if not (isinstance(token, str) and _TOKEN.fullmatch(token)):
-            raise BadInput(
-                f"{realm.host} issues the tokens of {self._host}, but its answer has none"
-            )
+            raise BadInput(f"token server {realm.host} returned no valid token for {self._host}")
         return token
 
     def _json(self, response: httpx.Response) -> Any:
-        """Returns None for what is too large or not JSON."""
+        """Parses a JSON response body. Returns None if the body is too large or invalid."""
         try:
-            return json.loads(joined(self.body(response), MAX_REPLY_BYTES, "the answer"))
+            return json.loads(join_chunks(self.body(response), MAX_REPLY_BYTES, "the response"))
         except (ValueError, RecursionError):
             return None
 
     def _explained(self, error: Exception) -> ClientError:
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
             return BadInput(
-                f"the certificate of {self._host} is not trusted: {error}",
-                "give the certificate of its authority with --registry-ca",
+                f"failed to verify the TLS certificate of {self._host}: {error}",
+                "specify the registry's CA certificate with --registry-ca",
             )
-        if _lacks_tls(error):
+        if _is_plaintext_response(error):
             return BadInput(
-                f"{self._host} does not speak TLS", "if that is intended, add --plain-http"
+                f"{self._host} does not support TLS", "add --plain-http to connect without TLS"
             )
         return RegistryUnavailable(
             f"failed to read from {self._host}: {str(error)[:200] or type(error).__name__}",
-            "check the address and https_proxy, and run the command again: it continues",
+            "check the address and https_proxy, then rerun the command to resume",
         )
 
 
@@ -246,8 +258,8 @@ def _is_loopback(url: httpx.URL) -> bool:
     return address.is_loopback if address else url.host == "localhost"
 
 
-def _lacks_tls(error: BaseException | None) -> bool:
-    """Returns whether a server answered a handshake with something that is not TLS."""
+def _is_plaintext_response(error: BaseException | None) -> bool:
+    """Returns whether an error indicates that the server sent a non-TLS response to the handshake."""
     while error is not None and not isinstance(error, ssl.SSLError):
         error = error.__cause__ or error.__context__
     reasons = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")

@@ -1,4 +1,4 @@
-"""An image in a registry (OCI Distribution Specification 1.1)."""
+"""Reads images from a registry (OCI Distribution Specification 1.1)."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from http import HTTPStatus
 from typing import Any
 
 from souverix.cli.images.registry_client import RegistryClient, RegistryUnavailable
-from souverix.cli.images.source import COSIGN_SUFFIXES, Chunks, Source, joined, tag_of
+from souverix.cli.images.source import COSIGN_SUFFIXES, Chunks, Source, fallback_tag, join_chunks
 from souverix.client.errors import BadInput
 from souverix.formats import oci
 
-#: How often the download of one blob is continued after a cut.
-MAX_CUTS = 5
+#: Maximum number of times an interrupted blob download is resumed.
+MAX_RESUMES = 5
 
-#: Most referrers of one digest, and most pages in which they are listed.
+#: Maximum number of referrers, and of referrer list pages, per digest.
 MAX_REFERRERS = oci.MAX_ENTRIES
 MAX_PAGES = 16
 
-#: Without OCI's types here, Distribution answers that an OCI image does not exist.
+#: Distribution reports OCI images as not found unless the request accepts the OCI media types.
 _ACCEPT = {"Accept": ", ".join(oci.INDEX_TYPES + oci.MANIFEST_TYPES)}
 
 _REFERENCE = re.compile(
@@ -31,14 +31,15 @@ _REFERENCE = re.compile(
 
 
 class Repository(Source):
-    """The image HOST/REPOSITORY[:TAG][@DIGEST]. `options` are those of `RegistryClient`."""
+    """An image referenced as HOST/REPOSITORY[:TAG][@DIGEST]. `options` are passed to `RegistryClient`."""
 
     def __init__(self, reference: str, **options: Any) -> None:
         match = _REFERENCE.fullmatch(reference.removeprefix("docker://"))
         if match is None:
             raise BadInput(
-                f"{reference!r} is not HOST/REPOSITORY:TAG, HOST/REPOSITORY@DIGEST or oci:DIRECTORY",
-                "name the registry too, such as registry.example.org/shop/web:1.27",
+                f"invalid image reference {reference!r}: expected HOST/REPOSITORY:TAG, "
+                "HOST/REPOSITORY@DIGEST or oci:DIRECTORY",
+                "include the registry host, as in registry.example.org/shop/web:1.27",
             )
         host, repository, self.tag, self.digest = match.groups("")
         self.name = repository.rpartition("/")[2]
@@ -50,38 +51,38 @@ class Repository(Source):
         return f"{self._path}@{digest}"
 
     def resolve(self) -> tuple[str, bytes]:
-        """See `Source.resolve`. If the user gave a digest, the tag is not looked up."""
+        """See `Source.resolve`. A digest in the reference takes precedence over the tag."""
         data = self.manifest(self.digest or self.tag or "latest")
         return self.digest or oci.digest_of(data), data
 
     def manifest(self, digest: str) -> bytes:
-        """See `Source.manifest`. It also takes a tag. Raises the client's `refusal`."""
+        """See `Source.manifest`. Also accepts a tag. Raises the result of `error_from_response` on failure."""
         with self.client.get(f"manifests/{digest}", _ACCEPT) as response:
             if not response.is_success:
                 raise self.client.refusal(response, digest)
-            return joined(self.client.body(response), oci.MAX_DOCUMENT_BYTES, digest)
+            return join_chunks(self.client.body(response), oci.MAX_DOCUMENT_BYTES, digest)
 
     def blob(self, digest: str) -> Chunks:
-        """See `Source.blob`. It continues after a cut."""
+        """See `Source.blob`. Resumes interrupted downloads."""
         position = 0
-        for cuts in range(MAX_CUTS + 1):
+        for resume_count in range(MAX_RESUMES + 1):
             try:
                 for chunk in self._blob_from(digest, position):
                     position += len(chunk)
                     yield chunk
             except RegistryUnavailable:
-                if not position or cuts == MAX_CUTS:
+                if not position or resume_count == MAX_RESUMES:
                     raise
             else:
                 return
 
     def attached(self, digest: str) -> Iterator[bytes]:
-        """See `Source.attached`. Entries can have a wrong `artifactType`, so each is read. Raises InvalidImage."""
+        """See `Source.attached`. Reads all referrers, because `artifactType` is unreliable. Raises InvalidImage."""
         for suffix in COSIGN_SUFFIXES:
-            yield from self._tagged(tag_of(digest) + suffix)
-        # Both lists are read: the tag stays when its repository moves to a registry that has the API.
+            yield from self._tagged(fallback_tag(digest) + suffix)
+        # Read both the fallback tag and the referrers API, because the tag survives a migration to a newer registry.
         referrers: dict[str, None] = {}
-        for data in (*self._tagged(tag_of(digest)), *self._referrer_pages(digest)):
+        for data in (*self._tagged(fallback_tag(digest)), *self._referrer_pages(digest)):
             if isinstance(index := oci.parse(data), oci.Index):
                 referrers.update((entry.digest, None) for entry in index.manifests)
         if len(referrers) > MAX_REFERRERS:
@@ -94,22 +95,25 @@ class Repository(Source):
         with self.client.get(f"blobs/{digest}", headers) as response:
             if not response.is_success:
                 raise self.client.refusal(response, digest)
-            skipped = 0 if response.status_code == HTTPStatus.PARTIAL_CONTENT else position
+            skip_bytes = 0 if response.status_code == HTTPStatus.PARTIAL_CONTENT else position
             for chunk in self.client.body(response):
-                if rest := chunk[skipped:]:
+                if rest := chunk[skip_bytes:]:
                     yield rest
-                skipped = max(skipped - len(chunk), 0)
+                skip_bytes = max(skip_bytes - len(chunk), 0)
 
     def _tagged(self, name: str) -> Iterator[bytes]:
         """Yields a manifest, if it exists."""
         with self.client.get(f"manifests/{name}", _ACCEPT) as response:
             if response.is_success:
-                yield joined(self.client.body(response), oci.MAX_DOCUMENT_BYTES, name)
+                yield join_chunks(self.client.body(response), oci.MAX_DOCUMENT_BYTES, name)
             elif response.status_code != HTTPStatus.NOT_FOUND:
                 raise self.client.refusal(response, name)
 
     def _referrer_pages(self, digest: str) -> Iterator[bytes]:
-        """Yields the answers of the referrers API. Registries without it refuse in many ways, or send a web page."""
+        """Yields the pages returned by the referrers API.
+
+        Yields nothing if the registry does not support the API, which may show as any client error or as an HTML page.
+        """
         path = f"referrers/{digest}"
         for _ in range(MAX_PAGES):
             with self.client.get(path, {"Accept": oci.INDEX}) as response:
@@ -117,10 +121,10 @@ class Repository(Source):
                     raise self.client.refusal(response, f"the referrers of {digest}")
                 if not (response.is_success and "json" in response.headers.get("Content-Type", "")):
                     return
-                yield joined(
-                    self.client.body(response), oci.MAX_DOCUMENT_BYTES, "the list of referrers"
+                yield join_chunks(
+                    self.client.body(response), oci.MAX_DOCUMENT_BYTES, "the referrer list"
                 )
                 if "next" not in response.links:
                     return
                 path = str(response.url.join(response.links["next"]["url"]))
-        raise oci.InvalidImage(f"the referrers of {digest} take more than {MAX_PAGES} pages")
+        raise oci.InvalidImage(f"the referrer list of {digest} has more than {MAX_PAGES} pages")

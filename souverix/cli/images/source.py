@@ -1,4 +1,4 @@
-"""Where an image comes from. Nothing that a source returns is trusted: `Reader` checks and limits it."""
+"""Image sources. Their data is untrusted, so `ImageReader` verifies digests and enforces size limits."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from souverix.cli.errors import NotIntact
+from souverix.cli.errors import IntegrityError
 from souverix.client.errors import BadInput
 from souverix.formats import oci
 
-#: Most bytes of the documents of one image that are held in memory: manifests, configurations and evidence.
+#: Maximum total size of an image's in-memory documents: manifests, configurations and evidence.
 MAX_DOCUMENTS_BYTES = 256 * 1024 * 1024
 
-#: cosign 2 attaches signatures, attestations and SBOMs by the tag of the digest with these endings.
+#: cosign 2 stores signatures, attestations and SBOMs under a digest's fallback tag plus one of these suffixes.
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 
 Chunks = Generator[bytes]
 
 
-def tag_of(digest: str) -> str:
-    """Returns the tag under which registries without a referrers API list what is attached to a digest."""
+def fallback_tag(digest: str) -> str:
+    """Returns the fallback tag that lists a digest's attachments in registries without the referrers API."""
     return digest.replace(":", "-")
 
 
 class Source(ABC):
-    """A repository of a registry, or an OCI layout. Its methods raise BadInput and InvalidImage."""
+    """A registry repository or an OCI layout. Methods raise BadInput and InvalidImage."""
 
-    #: The name of the image without its path, and the tag and the digest that the user gave. Empty: none.
+    #: The image's base name, and the tag and digest from the reference (empty if not specified).
     name: str
     tag: str
     digest: str
 
     @abstractmethod
     def resolve(self) -> tuple[str, bytes]:
-        """Returns the digest of the image, and the index or manifest that is said to have it."""
+        """Returns the image digest and the corresponding index or manifest, which is not yet verified."""
 
     @abstractmethod
     def manifest(self, digest: str) -> bytes:
@@ -45,32 +45,32 @@ class Source(ABC):
 
     @abstractmethod
     def blob(self, digest: str) -> Chunks:
-        """Yields any other blob."""
+        """Yields the content of a blob in chunks."""
 
     @abstractmethod
     def attached(self, digest: str) -> Iterable[bytes]:
-        """Yields the manifests of what is attached to a digest."""
+        """Yields the manifests attached to a digest."""
 
     def uri(self, digest: str) -> str:
-        """Returns the name by which others can pull the image. Empty: it has none."""
+        """Returns a reference for pulling the image, or an empty string if there is none."""
         return ""
 
 
-def joined(chunks: Chunks, max_bytes: int, what: str) -> bytes:
-    """Returns the whole of a document. Raises InvalidImage if it is larger than `max_bytes`."""
+def join_chunks(chunks: Chunks, max_bytes: int, description: str) -> bytes:
+    """Concatenates the chunks of a document. Raises InvalidImage if it exceeds `max_bytes`."""
     data = bytearray()
     with closing(chunks):
         for chunk in chunks:
             data += chunk
             if len(data) > max_bytes:
-                raise oci.InvalidImage(f"{what} has more than {max_bytes} bytes")
+                raise oci.InvalidImage(f"{description} exceeds {max_bytes} bytes")
     return bytes(data)
 
 
-class Reader:
-    """One image of a source. Its tag is resolved once; all else is read by digest, and checked against it.
+class ImageReader:
+    """Reads one image from a source. The tag is resolved once; all other content is fetched and verified by digest.
 
-    Its methods raise InvalidImage, NotIntact, and the errors of the source.
+    Methods raise InvalidImage, IntegrityError and any error from the source.
     """
 
     def __init__(self, source: Source) -> None:
@@ -87,41 +87,47 @@ class Reader:
         }
 
     def images(self, architectures: Sequence[str]) -> list[oci.Image]:
-        """Returns the images for some architectures; without any, for all that are no variant.
+        """Returns the images for the given architectures, or all non-variant images if none are given.
 
-        Raises InvalidImage for a variant, such as arm/v6, because nodes select none.
+        Raises InvalidImage for an architecture variant, such as arm/v6, because nodes never select variants.
         """
-        named = [oci.image_for(self.digest, each, self.document) for each in architectures]
-        images = named or oci.images_in(self.digest, self.document)
-        usable = [image for image in images if "/" not in image.architecture]
-        if not usable or len(usable) < len(named):
-            variant = next(image.architecture for image in images if image not in usable)
+        requested_images = [
+            oci.image_for(self.digest, architecture, self.document)
+            for architecture in architectures
+        ]
+        images = requested_images or oci.images_in(self.digest, self.document)
+        usable_images = [image for image in images if "/" not in image.architecture]
+        if not usable_images or len(usable_images) < len(requested_images):
+            variant = next(image.architecture for image in images if image not in usable_images)
             raise oci.InvalidImage(
-                f"{variant[:100]} is a variant of an architecture, which no node selects"
+                f"unsupported platform {variant[:100]}: nodes do not support architecture variants"
             )
-        return usable
+        return usable_images
 
     def document(self, digest: str, max_bytes: int = oci.MAX_DOCUMENT_BYTES) -> bytes:
-        """Returns a manifest of the index, or a small blob."""
+        """Returns a manifest from the index or a small blob, after verifying its digest."""
         if digest not in self._documents:
             if digest in self.entries:
                 data = self._source.manifest(digest)
             else:
-                data = joined(self._source.blob(digest), max_bytes, digest)
+                data = join_chunks(self._source.blob(digest), max_bytes, digest)
             _check_digest(digest, oci.digest_of(data))
             self._documents[digest] = self._counted(data)
         return self._documents[digest]
 
     def attached(self, digest: str) -> Iterator[bytes]:
-        """Returns the manifests of what is attached to a digest."""
+        """Returns the manifests attached to a digest."""
         return map(self._counted, self._source.attached(digest))
 
     def save(self, blob: oci.Descriptor, path: Path, advance: Callable[[int], object]) -> None:
-        """Writes a blob, and tells `advance` the size of each piece. Raises BadInput, InvalidImage, OSError."""
+        """Writes a blob to `path`, calling `advance` with the size of each chunk in bytes.
+
+        Raises BadInput, InvalidImage and OSError.
+        """
         if blob.size_bytes > shutil.disk_usage(path.parent).free:
             raise BadInput(
-                f"{blob.digest} has {blob.size_bytes} bytes, for which {path.parent} has no room",
-                "set TMPDIR to a directory with room for the largest layer",
+                f"not enough free space in {path.parent} for blob {blob.digest} ({blob.size_bytes} bytes)",
+                "set TMPDIR to a directory with enough free space for the largest layer",
             )
         if blob.digest in self._documents:
             path.write_bytes(self._documents[blob.digest])
@@ -130,20 +136,26 @@ class Reader:
         with path.open("wb") as file, closing(self._source.blob(blob.digest)) as chunks:
             for chunk in chunks:
                 if file.tell() + len(chunk) > blob.size_bytes:
-                    raise oci.InvalidImage(f"{blob.digest} has more than {blob.size_bytes} bytes")
+                    raise oci.InvalidImage(
+                        f"blob {blob.digest} exceeds its declared size of {blob.size_bytes} bytes"
+                    )
                 hasher.update(chunk)
                 advance(file.write(chunk))
         _check_digest(blob.digest, f"sha256:{hasher.hexdigest()}")
         if (size_bytes := path.stat().st_size) != blob.size_bytes:
-            raise oci.InvalidImage(f"{blob.digest} has {size_bytes} bytes, not {blob.size_bytes}")
+            raise oci.InvalidImage(
+                f"size mismatch for blob {blob.digest}: expected {blob.size_bytes} bytes, got {size_bytes}"
+            )
 
     def _counted(self, data: bytes) -> bytes:
         self._left_bytes -= len(data)
         if self._left_bytes < 0:
-            raise oci.InvalidImage(f"its documents have more than {MAX_DOCUMENTS_BYTES} bytes")
+            raise oci.InvalidImage(f"the image's metadata exceeds {MAX_DOCUMENTS_BYTES} bytes")
         return data
 
 
 def _check_digest(expected: str, actual: str) -> None:
     if actual != expected:
-        raise NotIntact(f"{expected} is damaged or was replaced: its content has {actual}")
+        raise IntegrityError(
+            f"digest mismatch: expected {expected}, got {actual}; the content is corrupt or was replaced"
+        )

@@ -19,7 +19,7 @@ from google.protobuf.json_format import MessageToDict
 
 from souverix.cli.commands.fleet.strategy import format_wave, parse_wave
 from souverix.cli.component_options import COMPONENT_FIELDS
-from souverix.cli.options import plain
+from souverix.cli.options import to_kebab_case
 from souverix.cli.output.json_yaml import read_flag_value
 from souverix.cli.output.times import seconds_of
 from souverix.cli.requests import field_of
@@ -186,7 +186,7 @@ class ResourceEditor:
             return [format_exact_duration(seconds_of(value))] if value.ByteSize() else []
         items = list(filter(None, value if field.is_repeated else [value]))
         if field.enum_type:
-            return [plain(enum_name(field.enum_type, item)) for item in items]
+            return [to_kebab_case(enum_name(field.enum_type, item)) for item in items]
         if field.is_repeated:
             return [_format_item(str(item)) for item in items]
         return ["yes" if item is True else " ".join(split_lines(str(item))) for item in items]

@@ -16,7 +16,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from controller.fleet.supply.certificates import verify_chain
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.images.source import tag_of
+from souverix.cli.images.source import fallback_tag
 from souverix.formats import oci
 from souverix.trust.certificates import to_pem
 from souverix.trust.evidence.envelopes import CYCLONEDX_TYPE
@@ -176,7 +176,7 @@ def test_sboms_that_no_trusted_signer_has_attested_displace_nothing(
             "config": blobs.add(oci.CONFIG_TYPES[0], {}),
             "layers": [blobs.add("application/vnd.dsse.envelope.v1+json", envelope)],
         }
-        tag = f"displaced:{tag_of(each)}.att"
+        tag = f"displaced:{fallback_tag(each)}.att"
         registry.push(blobs, blobs.add(oci.MANIFEST, attached)["digest"], tag)
 
     printed = top(*IMPORT, reference, "--component-version", "1")

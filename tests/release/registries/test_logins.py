@@ -14,8 +14,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from controller.scheduling.steady_clock import wall_clock_ms
-from souverix.cli.images.credentials import Login
-from souverix.cli.images.source import Reader, tag_of
+from souverix.cli.images.credentials import RegistryCredentials
+from souverix.cli.images.source import ImageReader, fallback_tag
 from souverix.client.errors import BadInput
 from souverix.formats import oci
 from tests.certificates import CertificateTree
@@ -50,15 +50,17 @@ def test_a_real_registry_with_a_private_authority_and_passwords(
         auth={"htpasswd": {"realm": "test", "path": str(tmp_path / "htpasswd")}},
     )
 
-    def digest(login: Login, **options: Any) -> str:
+    def digest(login: RegistryCredentials, **options: Any) -> str:
         auth_file = written(tmp_path / "auth.json", {"auths": {private.address: entry(login)}})
         name = f"{private.address}/signed/gateway:2.0"
-        return Reader(scripted.open(name, plain_http=False, auth_file=auth_file, **options)).digest
+        return ImageReader(
+            scripted.open(name, plain_http=False, auth_file=auth_file, **options)
+        ).digest
 
     with pytest.raises(BadInput, match="is not trusted"):
         digest(ALICE)
     with pytest.raises(BadInput, match="the login of alice was found"):
-        digest(Login("alice", "wrong"), ca_file=files.roots)
+        digest(RegistryCredentials("alice", "wrong"), ca_file=files.roots)
     assert digest(ALICE, ca_file=files.roots) == signed_images[2].digest
     installed = tmp_path / "XDG_CONFIG_HOME/containers/certs.d" / private.address
     installed.mkdir(parents=True)
@@ -73,7 +75,7 @@ def test_a_real_registry_with_tokens(
     scripted: ScriptedRegistry,
     start_process: ProcessStarter,
     tmp_path: Path,
-    login: Login | None,
+    login: RegistryCredentials | None,
 ) -> None:
     now_ms, key = wall_clock_ms(), ec.generate_private_key(ec.SECP256R1())
     authority = Authority(now_ms=now_ms)
@@ -104,7 +106,7 @@ def test_a_real_registry_with_tokens(
     )
     auths = {private.address: entry(login)} if login else {}
     name = f"{private.address}/signed/gateway:3.0"
-    reader = Reader(
+    reader = ImageReader(
         scripted.open(name, auth_file=written(tmp_path / "auth.json", {"auths": auths}))
     )
     assert (len(reader.images(())), reader.digest) == (2, signed_images[3].digest)
@@ -118,7 +120,9 @@ def test_distribution_has_no_referrers_api_and_needs_the_types_of_oci(
     with httpx.Client(base_url=url, trust_env=False, timeout=60) as client:
         assert client.get(f"referrers/{digest}").status_code == 404
         assert client.get("manifests/3.0").status_code == 404
-        listed = client.get(f"manifests/{tag_of(digest)}", headers={"Accept": oci.INDEX}).json()
+        listed = client.get(
+            f"manifests/{fallback_tag(digest)}", headers={"Accept": oci.INDEX}
+        ).json()
     assert [each["artifactType"] for each in listed["manifests"]] == [
         "application/vnd.oci.empty.v1+json"
     ]

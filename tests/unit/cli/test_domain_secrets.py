@@ -10,7 +10,7 @@ import pytest
 import yaml
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from souverix.cli.encryption import for_domain
+from souverix.cli.encryption import domain_encryptor
 from souverix.client.errors import BadInput
 from souverix.trust.documents import document_of
 from souverix.trust.identity import Kind
@@ -122,7 +122,7 @@ def test_a_controller_above_cannot_give_its_own_key(certificate_tree: Certificat
             ),
             output=SimpleNamespace(note=lambda _: None),
         )
-        return for_domain(session, ZONE, holder)("x", ("password",))
+        return domain_encryptor(session, ZONE, holder)("x", ("password",))
 
     assert encrypt(ZONE)
     assert encrypt("region-a", holder="region-a")

@@ -14,7 +14,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import fetch_export, parse_public_key
 from souverix.cli.commands.federation.bundle_inspection import format_root_chain, to_integrity_error
 from souverix.cli.commands.federation.peers import STREAM_KEY_COLUMNS
-from souverix.cli.errors import Incomplete, NotFound, NotIntact
+from souverix.cli.errors import AuditLogIncomplete, IntegrityError, NotFound
 from souverix.cli.listing import send_list
 from souverix.cli.options import FILE
 from souverix.cli.output.output import as_document
@@ -58,7 +58,9 @@ def format_audit_changes(entry: audit_pb2.AuditEntry) -> list[str]:
 
 def _format_entry_origin(entry: audit_pb2.AuditEntry) -> str:
     origin = (
-        options.plain(enum_field_name(entry.record, "origin")) if entry.record.origin else "unknown"
+        options.to_kebab_case(enum_field_name(entry.record, "origin"))
+        if entry.record.origin
+        else "unknown"
     )
     return (
         f"{origin.removeprefix('declared-')} (declared)"
@@ -228,7 +230,7 @@ def _check_spelling(session: Session, original_request: audit_pb2.ListAuditEntri
     required=True,
     type=FILE,
 )
-@options.reason_of_calls
+@options.metadata_reason_option
 def export(session: Session, path: Path) -> None:
     """Export the audit log to a file that can be verified offline.
 
@@ -316,14 +318,14 @@ def verify(
                 summary = reply.summary
     _present_verdicts(session, verdicts, summary)
     if summary is None:
-        raise NotIntact(
+        raise IntegrityError(
             "verification did not finish: the controller closed the stream without sending a summary"
         )
     corrupt_count = max(
         summary.corrupt_streams, sum(_format_verdict(verdict) == "corrupt" for verdict in verdicts)
     )
     if corrupt_count:
-        raise NotIntact(
+        raise IntegrityError(
             f"{corrupt_count} of {counted(summary.streams, 'stream')} failed verification",
             "preserve this log as evidence and compare it with the same streams on the parent controller",
         )
@@ -339,7 +341,7 @@ def verify(
 def _check_gaps(
     session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted: Collection[str]
 ) -> None:
-    """Prints the unaudited writes in each gap. Raises `Incomplete` unless every gap ID is in `accepted`."""
+    """Prints the unaudited writes in each gap. Raises `AuditLogIncomplete` unless every gap ID is in `accepted`."""
     if session.output.is_table:
         for gap in gaps:
             session.output.line(
@@ -349,7 +351,7 @@ def _check_gaps(
             show_table(session, UNAUDITED_WRITE_COLUMNS, gap.writes, "no writes")
     if unaccepted := sorted({gap.id for gap in gaps}.difference(accepted)):
         flags = " ".join(f"--accept-gap {gap_id}" for gap_id in unaccepted)
-        raise Incomplete(
+        raise AuditLogIncomplete(
             "the audit log is incomplete: a restore recovered writes without their audit entries",
             f"check that the restore was authorized and review the writes, then verify with {flags}",
         )
@@ -394,7 +396,7 @@ def _verify_file(
     failure = report.first_fault
     if failure is not None:
         stream = failure.stream
-        raise NotIntact(
+        raise IntegrityError(
             f"{path}: the {stream.lane.name.lower()} stream of {stream.domain} written by "
             f"{stream.origin.controller} failed verification: {failure.reason}, {failure.where}",
             "preserve the file as evidence and compare it with new exports from this controller and "

@@ -18,8 +18,8 @@ from souverix.cli.commands.federation.bundle import (
     files_argument,
     validate_file_name,
 )
-from souverix.cli.errors import NotIntact
-from souverix.cli.options import FILE, reason_of_calls
+from souverix.cli.errors import IntegrityError
+from souverix.cli.options import FILE, metadata_reason_option
 from souverix.cli.output.times import format_time
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
@@ -81,7 +81,7 @@ def _parse_recipient(text: str) -> bytes:
     type=_parse_recipient,
 )
 @option("--without-payloads", "Exclude payloads that were uploaded to the controller.")
-@reason_of_calls
+@metadata_reason_option
 def create(session: Session, path: Path, recipient: bytes | None, without_payloads: bool) -> None:
     """Back up a running controller.
 
@@ -136,7 +136,7 @@ def _save_backup(
             if reply.HasField("sha256"):
                 is_complete = True
                 if reply.sha256 != hasher.digest():
-                    raise NotIntact(
+                    raise IntegrityError(
                         "the backup was corrupted in transit: checksum mismatch",
                         "create a new backup",
                     )
@@ -233,7 +233,7 @@ def _open_backup(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
                 f"{path} is encrypted", "pass the private key with --key-file"
             ) from error
         except BackupRefused as error:
-            raise NotIntact(f"{path}: {error}") from error
+            raise IntegrityError(f"{path}: {error}") from error
 
 
 def _show_manifest(session: Session, path: Path, backup: backup_pb2.Backup) -> None:

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 import click
 from rich.filesize import decimal
 
-from souverix.cli.options import FILE, reason_of_calls
+from souverix.cli.options import FILE, metadata_reason_option
 from souverix.cli.output.output import Cell
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.times import format_time, parse_duration
@@ -112,7 +112,7 @@ def parse_public_key(text: str) -> bytes:
     "without_payloads",
     multiple=True,
 )
-@reason_of_calls
+@metadata_reason_option
 def export(session: Session, directory: Path, **option_values: Any) -> None:
     """Export a bundle for this controller's parent or one of its children.
 

@@ -17,7 +17,7 @@ from souverix.cli.commands.federation.bundle import (
     group,
     parse_public_key,
 )
-from souverix.cli.errors import NotIntact
+from souverix.cli.errors import IntegrityError
 from souverix.cli.options import FILE
 from souverix.cli.output.times import format_time
 from souverix.cli.session import Session
@@ -89,9 +89,9 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
             write_file(chain_file, chain.SerializeToString(), private=False, replace=False)
 
 
-def to_integrity_error(path: Path, error: BundleRefused) -> NotIntact:
-    """Converts a bundle rejection into a `NotIntact` error."""
-    return NotIntact(
+def to_integrity_error(path: Path, error: BundleRefused) -> IntegrityError:
+    """Converts a bundle rejection into a `IntegrityError` error."""
+    return IntegrityError(
         f"{path}: {error.reason.value}: {error}",
         "copy the file again from its source, or export again",
     )

@@ -211,8 +211,8 @@ DOMAINS = Resource(
             type=options.EnumChoice(data_policy_pb2.DataKind, also=("none",)),
             callback=_make_list_callback(str),
         ),
-        options.own_tags_option,
-        options.own_labels_option,
+        options.set_tags_option,
+        options.set_labels_option,
     ),
     reading={"view": "SUMMARY"},
     node_impact=NodeImpact(methods=("Update",), fields=("drift_correction", "quarantine")),
@@ -281,7 +281,7 @@ def with_cluster_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:
 @verbs.get.command("domains")
 @DOMAINS.optional_argument
 @options.scope_options
-@options.with_tags_option
+@options.tag_filter_option
 @option("--retired", "List only retired domains.")
 @listing.options(domain_pb2.ListDomainsRequest)
 def get_domains(session: Session, name: str, **option_values: Any) -> None:

@@ -8,7 +8,7 @@ import click
 
 from souverix.cli import listing, verbs
 from souverix.cli.listing import send_list
-from souverix.cli.options import reason_of_calls
+from souverix.cli.options import metadata_reason_option
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, present
 from souverix.cli.session import Session
@@ -48,7 +48,7 @@ def list_replicas(session: Session, **option_values: Any) -> None:
 
 @verbs.delete.command("replica")
 @click.argument("replica", metavar="REPLICA")
-@reason_of_calls
+@metadata_reason_option
 def delete_replica(session: Session, **option_values: Any) -> None:
     """Remove a permanently stopped replica. Agents and child controllers stop using its addresses.
 

@@ -24,7 +24,7 @@ from souverix.v1 import attention_pb2
 
 
 def _format_kind(item: attention_pb2.AttentionItem) -> str:
-    return options.plain(enum_field_name(item, "kind"))
+    return options.to_kebab_case(enum_field_name(item, "kind"))
 
 
 def _format_state(item: attention_pb2.AttentionItem) -> Cell:
@@ -126,7 +126,7 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
                 enum_name(attention_pb2.AttentionKind.DESCRIPTOR, k) for k in reply.unknown_kinds
             )
             session.output.note(
-                f"these kinds are not available in a point-in-time view: {', '.join(map(options.plain, kinds))}"
+                f"these kinds are not available in a point-in-time view: {', '.join(map(options.to_kebab_case, kinds))}"
             )
 
 

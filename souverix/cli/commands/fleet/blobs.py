@@ -16,7 +16,7 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import create_file_atomically
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.errors import NotIntact
+from souverix.cli.errors import IntegrityError
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.settings.options import option
@@ -38,7 +38,7 @@ MAX_STALLED_ATTEMPTS = 3
 @options.out_option
 @options.replace_option
 @listing.options(formats=())
-@options.reason_of_calls
+@options.metadata_reason_option
 def get_blob(session: Session, source: str, name: str | None, path: str, replace: bool) -> None:
     """Download and verify a blob, identified by digest or by its name in a node's inventory.
 
@@ -142,7 +142,7 @@ def download_and_verify(
                         chunk.offset != received_bytes
                         or received_bytes + len(chunk.data) > size_bytes
                     ):
-                        raise NotIntact(
+                        raise IntegrityError(
                             f"failed to download {digest}: received a chunk with an unexpected offset or size"
                         )
                     if size_bytes > max_bytes:
@@ -166,7 +166,7 @@ def download_and_verify(
                     f"failed to download {digest}: the controller repeatedly closed the stream at byte {received_bytes}"
                 )
     if f"sha256:{hasher.hexdigest()}" != digest:
-        raise NotIntact(
+        raise IntegrityError(
             f"the downloaded data does not match {digest}",
             "nothing was written; try downloading from another controller",
         )

@@ -14,13 +14,13 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.component_options import (
     ComponentEdits,
-    components_of,
     config_options,
-    reported_components,
+    fetch_reported_components,
+    node_component_names,
 )
-from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
-from souverix.cli.documents import refuse_secret
-from souverix.cli.encryption import for_domain, for_node
+from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, dry_run, yes_option
+from souverix.cli.documents import reject_secret
+from souverix.cli.encryption import domain_encryptor, node_encryptor
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time, format_time_with_age, parse_duration, seconds_of
@@ -82,7 +82,7 @@ def _format_result(delivery: command_pb2.Delivery) -> str:
 
 COLUMNS: Columns = {
     "COMMAND": "id",
-    "ACTION": lambda issued: options.plain(issued.action.WhichOneof("action") or ""),
+    "ACTION": lambda issued: options.to_kebab_case(issued.action.WhichOneof("action") or ""),
     Minor("SEMANTICS"): "semantics",
     Minor("BY"): "principal",
     "ISSUED": "issue_time",
@@ -212,7 +212,7 @@ def _issue_command(
         request.targets, {**option_values, "nodes": [node.removeprefix("nodes/") for node in nodes]}
     )
     fill(request, option_values)
-    has_few_targets = 0 < len(nodes) <= FEW_NODES
+    has_few_targets = 0 < len(nodes) <= MAX_NODES_WITHOUT_PROMPT
     # Read-only actions have no --yes option. For other actions, count the targets with a dry run before prompting.
     if not (has_few_targets or option_values.get("yes", True) or option_values["validate_only"]):
         confirm(session, dry_run(session, request).command.target_count, option_values)
@@ -280,7 +280,9 @@ def _wait_for_command(session: Session, command: command_pb2.Command, timeout_s:
             progress.update(
                 task, completed=results.total(), description=_format_counts(results) or command.id
             )
-    latest = _present_command(session, command.name, only_failed=command.target_count > FEW_NODES)
+    latest = _present_command(
+        session, command.name, only_failed=command.target_count > MAX_NODES_WITHOUT_PROMPT
+    )
     if not latest.done:
         raise WaitedTooLong(
             f"command {command.id} did not finish within {format_duration(timeout_s)}",
@@ -343,12 +345,12 @@ def apply_config(session: Session, **option_values: Any) -> None:
     nodes = option_values["nodes"]
     is_single_node = len(nodes) == 1
     encrypt = (
-        for_node(session, options.full_name("nodes/*", nodes[0]))
+        node_encryptor(session, options.full_name("nodes/*", nodes[0]))
         if is_single_node
-        else refuse_secret
+        else reject_secret
     )
     if option_values["domain"]:
-        encrypt = for_domain(session, option_values["domain"], option_values["key_holder"])
+        encrypt = domain_encryptor(session, option_values["domain"], option_values["key_holder"])
     if not (edits := ComponentEdits(option_values, encrypt)):
         raise BadInput(
             "no configuration specified", "use --config-file NAME=FILE or --config NAME:KEY=VALUE"
@@ -367,10 +369,10 @@ def _fetch_target_components(session: Session, option_values: dict[str, Any]) ->
         return {
             component
             for name in names
-            for component in components_of(NODES.fetch(session, name)[1])
+            for component in node_component_names(NODES.fetch(session, name)[1])
         }
     selection = {name: option_values[name] for name in ("domain", "include_subtree", "filter")}
-    return reported_components(session, **selection)
+    return fetch_reported_components(session, **selection)
 
 
 @group.command("apply-desired")

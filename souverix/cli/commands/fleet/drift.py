@@ -191,7 +191,7 @@ def _show_domains(
 
 def _show_node(session: Session, id: str, watch: bool, selection: Mapping[str, Any]) -> None:
     reply, node = NODES.fetch(session, f"nodes/{id}", as_of_time=selection["as_of_time"])
-    listing.refuse_selector(selection)
+    listing.reject_selector(selection)
 
     def show_parts() -> None:
         show_table(session, NODE_COLUMNS, [node])

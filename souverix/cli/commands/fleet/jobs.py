@@ -61,7 +61,7 @@ JOBS = Resource(
             type=parse_duration,
         ),
         option("--override-constraints REASON", options.ABOUT_OVERRIDE),
-        options.own_labels_option,
+        options.set_labels_option,
     ),
     preview=preview_job,
     node_impact=NodeImpact(

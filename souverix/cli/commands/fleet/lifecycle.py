@@ -75,7 +75,7 @@ def _complete_arguments(
     nodes = (
         []
         if context.params.get("arguments")
-        else completion.names("nodes/*")(context, parameter, incomplete)
+        else completion.name_completer("nodes/*")(context, parameter, incomplete)
     )
     return [*nodes, *(choice for choice in _TRANSITION.choices if choice.startswith(incomplete))]
 

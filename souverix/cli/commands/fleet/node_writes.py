@@ -11,11 +11,11 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.component_options import (
     ComponentEdits,
-    components_of,
     declaration_options,
+    node_component_names,
 )
 from souverix.cli.documents import read_resource
-from souverix.cli.encryption import for_node
+from souverix.cli.encryption import node_encryptor
 from souverix.cli.requests import (
     fill,
     repeat_if_changed,
@@ -98,7 +98,7 @@ def set_desired_state(
     souverixctl set desired-state a1-gw-1 --secret sip:db.password=password.txt
     souverixctl set desired-state a1-gw-1 --replace   # remove all overrides
     """
-    edits = ComponentEdits(option_values, for_node(session, name))
+    edits = ComponentEdits(option_values, node_encryptor(session, name))
 
     def write() -> node_pb2.UpdateNodeResponse:
         request = node_pb2.UpdateNodeRequest()
@@ -111,7 +111,7 @@ def set_desired_state(
                 changed.desired_state.components.MergeFrom(current.desired_state.components)
                 changed.etag = etag or current.etag
             edits.apply_to(
-                changed.desired_state, lambda: components_of(NODES.fetch(session, name)[1])
+                changed.desired_state, lambda: node_component_names(NODES.fetch(session, name)[1])
             )
             set_paths.append("components")
         if not set_paths and not replace:

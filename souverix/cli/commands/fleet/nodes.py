@@ -17,7 +17,7 @@ from souverix.cli.commands.fleet.node_selection import (
     selection_options,
 )
 from souverix.cli.editing import (
-    ABOUT_LABELS,
+    LABELS_HELP,
     add_edit,
     parse_label_changes,
     write_labels,
@@ -153,8 +153,8 @@ NODES = Resource(
         ),
         option("--manufacturer NAME", "Registered manufacturer.", "hardware__manufacturer"),
         option("--model NAME", "Registered hardware model.", "hardware__model"),
-        options.own_tags_option,
-        options.own_labels_option,
+        options.set_tags_option,
+        options.set_labels_option,
     ),
 )
 NODES.add_set("--zone north --tag lab --tag gateway")
@@ -254,7 +254,7 @@ def _fetch_without_stale_policies(
 
 @verbs.label.command(
     "node",
-    help=f"Change the labels of a node, or of all nodes that match.\n\n{ABOUT_LABELS}\n\n\b\n"
+    help=f"Change the labels of a node, or of all nodes that match.\n\n{LABELS_HELP}\n\n\b\n"
     "souverixctl label node a1-gw-1 site=harbour rack-\n"
     "souverixctl label nodes --domain edge-zone-a1 site=harbour",
 )
@@ -263,7 +263,7 @@ def _fetch_without_stale_policies(
     metavar="[NODE] KEY=VALUE|KEY-...",
     nargs=-1,
     required=True,
-    shell_complete=completion.names("nodes/*"),
+    shell_complete=completion.name_completer("nodes/*"),
 )
 @selection_options
 @options.change_options

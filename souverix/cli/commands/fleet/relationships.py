@@ -60,12 +60,12 @@ RELATIONSHIPS = Resource(
             multiple=True,
             type=_TYPE_CHOICE,
         ),
-        options.with_tags_option,
+        options.tag_filter_option,
     ),
     spec_options=(
         option("--type", "Relationship type.", type=_TYPE_CHOICE),
         _description_option,
-        options.own_tags_option,
+        options.set_tags_option,
     ),
 )
 RELATIONSHIPS.add_get()
@@ -94,7 +94,7 @@ add_wait(RELATIONSHIPS, "delete")
     "Domain that owns the relationship. Default: the nearest domain that contains both endpoints.",
 )
 @_description_option
-@options.own_tags_option
+@options.set_tags_option
 @options.write_options
 def create_relationship(session: Session, start: str, end: str, **option_values: Any) -> None:
     """Declare that one node or domain depends on another. FROM and TO are nodes, or domains/DOMAIN.

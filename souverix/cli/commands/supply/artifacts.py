@@ -368,7 +368,7 @@ def attach_envelope(session: Session, document: bytes, **option_values: Any) -> 
 @verbs.create.command("content")
 @ARTIFACTS.argument
 @click.argument("files", metavar="FILE...", nargs=-1, required=True)
-@options.reason_of_calls
+@options.metadata_reason_option
 def upload_content(session: Session, name: str, files: Sequence[str]) -> None:
     """Upload the payloads, SBOMs or envelopes of an existing artifact, for example after a restore has lost them.
 

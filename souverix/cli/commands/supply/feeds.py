@@ -62,7 +62,7 @@ def list_feeds(session: Session, **option_values: Any) -> None:
     "Treat the archive as complete even if it is much smaller than the previous archive.",
     is_flag=True,
 )
-@options.reason_of_calls
+@options.metadata_reason_option
 def import_advisories(session: Session, path: str, complete: bool) -> None:
     """Import a zip archive of OSV records, or a single record. Advisories are replicated to downstream controllers.
 

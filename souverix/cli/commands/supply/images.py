@@ -16,8 +16,8 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.supply.artifacts import prepare_envelope, present_verdict, upload_sbom
 from souverix.cli.commands.supply.payloads import try_reuse_payload, upload_file
 from souverix.cli.images import layout
-from souverix.cli.images.evidence import Evidence, Sbom, Signed, evidence_of
-from souverix.cli.images.source import Reader, Source
+from souverix.cli.images.evidence import Evidence, Sbom, SignedDocument, collect_evidence
+from souverix.cli.images.source import ImageReader, Source
 from souverix.cli.requests import send
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -126,7 +126,7 @@ class _ImageImporter:
             option_values,
             option_values["domain"],
         )
-        self._reader = Reader(source)
+        self._reader = ImageReader(source)
         self._images = self._reader.images(architectures)
         if not option_values["version"] and source.tag in ("", "latest"):
             raise BadInput(
@@ -210,7 +210,9 @@ class _ImageImporter:
         spec, warn = self._spec, self._session.output.warn
         targets: dict[str, artifact_pb2.ArtifactSpec | release_pb2.PlatformContent]
         targets = {content.digest: content for content in spec.platforms} | {spec.digest: spec}
-        evidence_by_digest = {digest: evidence_of(self._reader, digest, warn) for digest in targets}
+        evidence_by_digest = {
+            digest: collect_evidence(self._reader, digest, warn) for digest in targets
+        }
         # Add signatures first, so that they fit inline in the event log, which is where nodes get them from.
         for signed in sorted(
             evidence_by_digest[spec.digest].signatures,
@@ -224,7 +226,7 @@ class _ImageImporter:
                 self._add_envelope(signed)
             self._add_sbom(target, evidence_by_digest[digest].sboms)
 
-    def _add_envelope(self, signed: Signed) -> None:
+    def _add_envelope(self, signed: SignedDocument) -> None:
         envelopes = self._spec.envelopes
         if any(existing.document == signed.document for existing in envelopes):
             return
@@ -282,7 +284,7 @@ class _ImageImporter:
         request = artifact_pb2.GetSupplyPolicyRequest(name=f"domains/{self._domain}/supply-policy")
         return bool(self._session.connection.call(request).policy.effective.signers)
 
-    def _is_trusted(self, signed: Signed) -> bool:
+    def _is_trusted(self, signed: SignedDocument) -> bool:
         """Returns whether the controller trusts the envelope's signer, using a dry run with only this envelope."""
         trial = artifact_pb2.ArtifactSpec()
         trial.CopyFrom(self._spec)

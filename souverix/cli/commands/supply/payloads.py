@@ -59,7 +59,7 @@ COLUMNS = columns_of("digest", "state", "stored_bytes", "size_bytes", "uploaded"
     "Domain that may access the payload, normally its artifact's domain. Default: the controller's domain.",
     default="",
 )
-@options.reason_of_calls
+@options.metadata_reason_option
 def upload(session: Session, path: str, domain: str) -> None:
     """Upload a payload to the controller. Run the command again to resume an interrupted upload.
 
@@ -269,7 +269,7 @@ def get_payload(session: Session, digest: str, path: str | None, replace: bool) 
 @verbs.delete.command("payload")
 @click.argument("digest")
 @option("--force", "Delete the payload even if an artifact references it or a node is running it.")
-@options.reason_of_calls
+@options.metadata_reason_option
 def delete(session: Session, digest: str, force: bool) -> None:
     """Delete a payload from this controller. Copies on other controllers and nodes are not affected.
 

@@ -31,7 +31,7 @@ GENERATED_ID_DIGITS = 10
 
 def format_role(message: Message) -> str:
     """Returns the name of the role in a message, such as domain-admin."""
-    return options.plain(enum_field_name(message, "role"))
+    return options.to_kebab_case(enum_field_name(message, "role"))
 
 
 BINDINGS = Resource(
@@ -95,7 +95,9 @@ group = Verbs(
 
 
 @verbs.create.command("role-binding")
-@click.argument("name", metavar="DOMAIN[/ID]", shell_complete=completion.names("domains/*"))
+@click.argument(
+    "name", metavar="DOMAIN[/ID]", shell_complete=completion.name_completer("domains/*")
+)
 @option("--role", "Role to grant to the members.", type=ROLE_CHOICE, required=True)
 @option(
     "--member MEMBER", "A user or a group. Repeatable.", "members", multiple=True, required=True
@@ -169,7 +171,7 @@ def _describe_credential(reply: access_pb2.WhoAmIResponse) -> str:
 
 
 @group.command("renew")
-@options.reason_of_calls
+@options.metadata_reason_option
 def renew_certificate(session: Session) -> None:
     """Renew your certificate now, for example before going offline for several days.
 

@@ -13,7 +13,7 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.trust.authority_files import require_files_absent
-from souverix.cli.options import plain
+from souverix.cli.options import to_kebab_case
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import fill, send
@@ -104,7 +104,7 @@ ENROLLMENTS = Resource(
 
 
 def _format_holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
-    kind = plain(enum_field_name(spec, "kind"))
+    kind = to_kebab_case(enum_field_name(spec, "kind"))
     if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and not spec.name:
         return f"{kind} (hidden)"  # Only the child's parent can decrypt the name.
     if spec.replace:

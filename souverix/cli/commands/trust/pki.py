@@ -29,7 +29,7 @@ from souverix.cli.commands.trust.certificates import revoke
 from souverix.cli.commands.trust.enrollment import add_approval_commands
 from souverix.cli.commands.trust.root import group as root_group
 from souverix.cli.commands.trust.rotation import group as rotation_group
-from souverix.cli.errors import NotIntact
+from souverix.cli.errors import IntegrityError
 from souverix.cli.options import FILE
 from souverix.cli.output.output import Output, styled
 from souverix.cli.output.times import parse_duration
@@ -419,7 +419,7 @@ def inspect(session: Session, path: Path, roots: Path | None) -> None:
         for certificate in certificates:
             check_time(certificate, _now())
     except TrustError as error:
-        raise NotIntact(
+        raise IntegrityError(
             str(error), "controllers and agents will also reject this certificate; issue a new one"
         ) from error
     session.output.note("the certificate is valid and chains to a trusted root")

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from souverix.cli import options
 from souverix.cli.commands.federation.bundle import parse_public_key
 from souverix.cli.commands.trust.authority_files import ask_passphrase
-from souverix.cli.errors import NotIntact
+from souverix.cli.errors import IntegrityError
 from souverix.cli.requests import send
 from souverix.cli.results import present, present_write
 from souverix.cli.session import Session, Verbs
@@ -176,13 +176,13 @@ def verify(session: Session, file: Path, root_key: bytes | None) -> None:
     try:
         root_chain = read_chain(read_bounded(file, MAX_CHAIN_BYTES))
     except RootFileRefused as error:
-        raise NotIntact(
+        raise IntegrityError(
             f"{file}: {error}", "download the chain again: souverixctl pki root chain --out FILE"
         ) from error
     roots = root_keys(root_chain.successions)
     trusted_root = root_key.hex() if root_key else ""
     if trusted_root and trusted_root not in roots:
-        raise NotIntact(
+        raise IntegrityError(
             f"{file}: the chain does not contain root {trusted_root}",
             "the chain is too old, or belongs to another federation",
         )

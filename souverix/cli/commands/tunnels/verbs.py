@@ -13,7 +13,7 @@ from contextlib import suppress
 import click
 
 from souverix.cli.commands.tunnels.call import Tunnel
-from souverix.cli.options import reason_of_calls
+from souverix.cli.options import metadata_reason_option
 from souverix.cli.output.output import escape_unprintable
 from souverix.cli.output.times import time_ago
 from souverix.cli.session import Session, Verb
@@ -44,7 +44,7 @@ HANG_UP_GRACE_S = 5
     f"Show only the last N lines. Cannot be combined with --since. Default: {DEFAULT_LINES}.",
     type=click.IntRange(0, 2**31 - 1),
 )
-@reason_of_calls
+@metadata_reason_option
 def logs(
     session: Session, node: str, component: str, follow: bool, since: str | None, tail: int | None
 ) -> None:
@@ -95,7 +95,7 @@ def logs(
     is_flag=True,
     help="Forward a single connection over stdin and stdout, for use as an ssh ProxyCommand.",
 )
-@reason_of_calls
+@metadata_reason_option
 def port_forward(
     session: Session, node: str, port: str, local_port: int | None, stdio: bool
 ) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from souverix.cli.images.credentials import Login, find_login
+from souverix.cli.images.credentials import RegistryCredentials, find_credentials
 from tests.unit.cli.images.auth_files import written
 
 
@@ -21,6 +21,6 @@ def test_a_helper_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, docu
     helper.write_text("""#!/bin/sh\nprintf '{"Username": "%s", "Secret": "%s"}' "$1" "$(cat)"\n""")
     helper.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    assert find_login("a.example", "app", written(tmp_path / "auth.json", document)) == Login(
-        "get", "a.example"
-    )
+    assert find_credentials(
+        "a.example", "app", written(tmp_path / "auth.json", document)
+    ) == RegistryCredentials("get", "a.example")

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.errors import NotIntact
+from souverix.cli.errors import IntegrityError
 from souverix.cli.images import source
-from souverix.cli.images.evidence import evidence_of
-from souverix.cli.images.source import Reader, tag_of
+from souverix.cli.images.evidence import collect_evidence
+from souverix.cli.images.source import ImageReader, fallback_tag
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats import oci
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, SPDX_TYPES
@@ -40,7 +40,7 @@ def image(scripted: ScriptedRegistry) -> oci.Image:
     return scripted.blobs.image(digest, "amd64")
 
 
-def saved(reader: Reader, directory: Path) -> list[bytes]:
+def saved(reader: ImageReader, directory: Path) -> list[bytes]:
     """Returns all blobs of the image, as they would be uploaded."""
     blobs = []
     for blob in reader.images(())[0].blobs:
@@ -52,7 +52,7 @@ def saved(reader: Reader, directory: Path) -> list[bytes]:
 def test_the_tag_is_resolved_once(
     scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path
 ) -> None:
-    reader = Reader(scripted.open("app:1"))
+    reader = ImageReader(scripted.open("app:1"))
     scripted.tag("1", scripted.blobs.manifest("amd64", layer({"other": b""}))["digest"])
     assert saved(reader, tmp_path) == [scripted.blobs[blob.digest] for blob in image.blobs]
 
@@ -60,7 +60,7 @@ def test_the_tag_is_resolved_once(
 def test_the_referrers_api_is_read_page_by_page_and_bad_evidence_spoils_nothing(
     scripted: ScriptedRegistry, image: oci.Image
 ) -> None:
-    blobs, reader = scripted.blobs, Reader(scripted.open("app:1"))
+    blobs, reader = scripted.blobs, ImageReader(scripted.open("app:1"))
     good, foreign = signature_of(reader.digest), signature_of(image.id)
     huge = {**blobs.add(BUNDLE, b"huge"), "size": 2**40}
     bad = [
@@ -78,7 +78,7 @@ def test_the_referrers_api_is_read_page_by_page_and_bad_evidence_spoils_nothing(
     scripted.answers["/v2/app/next"] = Answer(200, blobs[pages[1]], kind)
     warnings: list[str] = []
 
-    evidence = evidence_of(reader, reader.digest, warnings.append)
+    evidence = collect_evidence(reader, reader.digest, warnings.append)
 
     assert [each.document for each in evidence.signatures] == [good]
     assert len(warnings) == 4
@@ -102,10 +102,10 @@ def test_the_referrers_api_is_read_page_by_page_and_bad_evidence_spoils_nothing(
 def test_referrers_that_cannot_be_listed_are_not_taken_for_none(
     scripted: ScriptedRegistry, image: oci.Image, answer: Answer, told: str
 ) -> None:
-    reader = Reader(scripted.open("app:1"))
+    reader = ImageReader(scripted.open("app:1"))
     scripted.answers[f"/v2/app/referrers/{reader.digest}"] = answer
     with pytest.raises((ClientError, oci.InvalidImage), match=told):
-        evidence_of(reader, reader.digest, print)
+        collect_evidence(reader, reader.digest, print)
 
 
 def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None:
@@ -116,8 +116,8 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
     about = {"vnd.docker.reference.digest": manifest["digest"]}
     scripted.tag("1", blobs.index(manifest, {**listed, "annotations": about}))
     attached = artifact(blobs, blobs.add("text/spdx+json", b"attached"))
-    scripted.tag(f"{tag_of(manifest['digest'])}.sbom", attached["digest"])
-    sboms = evidence_of(Reader(scripted.open("app:1")), manifest["digest"], print).sboms
+    scripted.tag(f"{fallback_tag(manifest['digest'])}.sbom", attached["digest"])
+    sboms = collect_evidence(ImageReader(scripted.open("app:1")), manifest["digest"], print).sboms
     assert {each.document for each in sboms} == {b"attached", b'{"by":"builder"}'}
 
 
@@ -162,22 +162,22 @@ def test_a_hostile_answer_is_bounded_and_explained(
     }
     scripted.answers[f"/v2/app/{paths[part]}"] = answer
     with pytest.raises((ClientError, oci.InvalidImage), match=told):
-        saved(Reader(scripted.open("app:1")), tmp_path)
+        saved(ImageReader(scripted.open("app:1")), tmp_path)
 
 
 def test_a_digest_that_the_user_gave_is_checked(
     scripted: ScriptedRegistry, image: oci.Image
 ) -> None:
     scripted.tag(image.manifest.digest, scripted.blobs.manifest("arm64")["digest"])
-    with pytest.raises(NotIntact):
-        Reader(scripted.open(f"app@{image.manifest.digest}"))
+    with pytest.raises(IntegrityError):
+        ImageReader(scripted.open(f"app@{image.manifest.digest}"))
 
 
 def test_documents_and_layers_cannot_fill_memory_or_disk(
     scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(source, "MAX_DOCUMENTS_BYTES", image.manifest.size_bytes)
-    reader = Reader(scripted.open("app:1"))
+    reader = ImageReader(scripted.open("app:1"))
     with pytest.raises(oci.InvalidImage, match="its documents have more than"):
         reader.images(())
     with pytest.raises(BadInput, match="has no room"):
@@ -196,7 +196,7 @@ def test_a_layer_is_continued_after_a_cut(
         return Answer(206, data[100:]) if has_ranges else Answer(200, data)
 
     scripted.answers[f"/v2/app/blobs/{image.layers[0].digest}"] = answer
-    assert saved(Reader(scripted.open("app:1")), tmp_path)[-1] == data
+    assert saved(ImageReader(scripted.open("app:1")), tmp_path)[-1] == data
 
 
 def test_a_refresh_token_is_exchanged_and_no_login_follows_a_redirect(
@@ -217,7 +217,7 @@ def test_a_refresh_token_is_exchanged_and_no_login_follows_a_redirect(
             if request.headers["Authorization"] == "Bearer t"
             else Answer(401, b"", challenge)
         )
-        saved(Reader(scripted.open("app:1", auth_file=auth_file)), tmp_path)
+        saved(ImageReader(scripted.open("app:1", auth_file=auth_file)), tmp_path)
         assert [request.headers["Authorization"] for request in store.requests] == [None]
 
 
@@ -225,5 +225,5 @@ def test_a_proxy_is_used(
     scripted: ScriptedRegistry, image: oci.Image, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", f"http://{scripted.address}")
-    assert Reader(scripted.open("registry.example.org/app:1")).images(()) == [image]
+    assert ImageReader(scripted.open("registry.example.org/app:1")).images(()) == [image]
     assert scripted.requests[0].target == "http://registry.example.org/v2/app/manifests/1"

@@ -6,12 +6,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from souverix.cli.images.credentials import Login
+from souverix.cli.images.credentials import RegistryCredentials
 
-ALICE = Login("alice", "secret")
+ALICE = RegistryCredentials("alice", "secret")
 
 
-def entry(login: Login) -> dict[str, str]:
+def entry(login: RegistryCredentials) -> dict[str, str]:
     return {"auth": login.basic.removeprefix("Basic ")}
 
 

@@ -7,24 +7,24 @@ from typing import Any
 
 import pytest
 
-from souverix.cli.images.credentials import Login, find_login
+from souverix.cli.images.credentials import RegistryCredentials, find_credentials
 from souverix.client.errors import BadInput
 from tests.unit.cli.images.auth_files import ALICE, entry, written
 
 
 def test_the_first_file_and_the_longest_path_count(tmp_path: Path) -> None:
-    team, docker = Login("team", "with:colon"), Login("docker", "x")
+    team, docker = RegistryCredentials("team", "with:colon"), RegistryCredentials("docker", "x")
     podman = {"a.example": entry(ALICE), "a.example/team": entry(team)}
     written(tmp_path / "XDG_RUNTIME_DIR/containers/auth.json", {"auths": podman})
     urls = ("https://b.example/v2/", "a.example")
     written(tmp_path / "DOCKER_CONFIG/config.json", {"auths": dict.fromkeys(urls, entry(docker))})
-    assert find_login("a.example", "team/app", None) == team
-    assert find_login("a.example", "teammate/app", None) == ALICE
-    assert find_login("b.example", "app", None) == docker
-    assert find_login("a.example:5000", "app", None) is None
+    assert find_credentials("a.example", "team/app", None) == team
+    assert find_credentials("a.example", "teammate/app", None) == ALICE
+    assert find_credentials("b.example", "app", None) == docker
+    assert find_credentials("a.example:5000", "app", None) is None
 
 
 @pytest.mark.parametrize("document", [[], {"auths": []}, {"auths": {"a.example": {"auth": "x"}}}])
 def test_a_damaged_file_is_named(tmp_path: Path, document: Any) -> None:
     with pytest.raises(BadInput, match="is not a valid file of logins"):
-        find_login("a.example", "app", written(tmp_path / "auth.json", document))
+        find_credentials("a.example", "app", written(tmp_path / "auth.json", document))

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.commands.supply.images import default_artifact_id
-from souverix.cli.images.evidence import evidence_of
+from souverix.cli.images.evidence import collect_evidence
 from souverix.cli.images.layout import Layout
 from souverix.cli.images.repository import Repository
-from souverix.cli.images.source import Reader
+from souverix.cli.images.source import ImageReader
 from souverix.client.errors import BadInput
 from souverix.formats import oci
 from tests.images import Blobs
@@ -34,14 +34,14 @@ def test_a_layout_is_read_by_tag_and_may_have_one_platform_only(tmp_path: Path) 
     tmp_path.joinpath("blobs/sha256").mkdir(parents=True)
     for name in blobs:
         tmp_path.joinpath("blobs", name.replace(":", "/")).write_bytes(blobs[name])
-    reader = Reader(Layout(f"oci:{tmp_path}:1"))
+    reader = ImageReader(Layout(f"oci:{tmp_path}:1"))
     assert [each.architecture for each in reader.images(())] == ["amd64", "arm64"]
-    assert len(evidence_of(reader, digest, print).signatures) == 1
+    assert len(collect_evidence(reader, digest, print).signatures) == 1
     with pytest.raises(BadInput, match=r"which has: 1, 2$"):
-        Reader(Layout(f"oci:{tmp_path}"))
+        ImageReader(Layout(f"oci:{tmp_path}"))
 
     tmp_path.joinpath("blobs", absent["digest"].replace(":", "/")).unlink()
-    reader = Reader(Layout(f"oci:{tmp_path}@{digest}"))
+    reader = ImageReader(Layout(f"oci:{tmp_path}@{digest}"))
     assert reader.images(["arm64"]) == [blobs.image(digest, "arm64")]
     with pytest.raises(BadInput, match="lacks sha256:"):
         reader.images(())
