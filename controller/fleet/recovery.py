@@ -139,7 +139,7 @@ def has_due_records(state: FederationState, identity: Identity) -> bool:
 
 
 def write_due_records(proposal: Proposal) -> None:
-    """Proposes the next recovery record, either as a restored controller or as its parent. Raises `KeyNotInForce`."""
+    """Proposes the next recovery record, as a restored controller or its parent. Raises `SigningKeyNotActive`."""
     state, identity = proposal.state, proposal.identity
     if set_back.has_unrecorded_restore(state, identity):
         record_restore(proposal)
@@ -156,7 +156,7 @@ def write_due_records(proposal: Proposal) -> None:
 
 
 def record_restore(proposal: Proposal) -> None:
-    """Proposes the record of a restore if the log does not have it yet. Raises `KeyNotInForce`."""
+    """Proposes the record of a restore if the log does not have it yet. Raises `SigningKeyNotActive`."""
     tree, identity = proposal.state.authority, proposal.identity
     if not set_back.has_unrecorded_restore(proposal, identity):
         return
