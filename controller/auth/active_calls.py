@@ -29,13 +29,13 @@ class _ActiveCall(Generic[P]):
 
     def __init__(self, identity: P, scope: asyncio.Timeout) -> None:
         self.identity = identity
-        self.refusal: ClientRejected | None = None
+        self.rejection: ClientRejected | None = None
         self._scope = scope
 
-    def end(self, refusal: ClientRejected) -> None:
+    def end(self, rejection: ClientRejected) -> None:
         """Aborts the RPC immediately with the status of `rejection`."""
-        if self.refusal is None and not self._scope.expired():
-            self.refusal = refusal
+        if self.rejection is None and not self._scope.expired():
+            self.rejection = rejection
             self._scope.reschedule(asyncio.get_running_loop().time())
 
 
@@ -70,7 +70,7 @@ class ActiveCalls(Generic[P]):
         except TimeoutError as error:
             if call is None or not scope.expired():
                 raise
-            raise call.refusal or expiry_error from error
+            raise call.rejection or expiry_error from error
         finally:
             if call is not None:
                 self._calls.discard(call)
@@ -88,5 +88,5 @@ class ActiveCalls(Generic[P]):
             return
         try:
             self._check(call.identity)
-        except ClientRejected as refusal:
-            call.end(refusal)
+        except ClientRejected as rejection:
+            call.end(rejection)

@@ -224,7 +224,7 @@ class Authorizer:
         # A caller that has a role in another domain has probably mistyped the name.
         if not (is_anywhere or is_known_to_exist) and self.grants().of(principal):
             return (
-                f"{requirement}; the resource is unknown to this controller or you are not allowed to view "
+                f"{requirement}; the resource is not known to this controller or you are not allowed to view "
                 "it: check the name, or ask a domain-admin to grant you the role"
             )
         return (

@@ -25,10 +25,17 @@ from controller.auth.active_calls import ActiveCalls, ClientRejected
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
-from controller.auth.trust_bundle import build_trust_bundle
 from controller.config.moved import PastMove
+from controller.fleet.facts import Facts
 from controller.fleet.revocation.targets import CertificateRef, certificate_refs
-from controller.fleet.trust import WithdrawnCa, read_domain_trust, resolve_issuer_chain
+from controller.fleet.trust import (
+    WithdrawnCa,
+    has_rotated,
+    read_domain_trust,
+    read_root_trust,
+    resolve_issuer_chain,
+    trust_on_path,
+)
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
 from federation.state.retirement import retirement_message
@@ -45,9 +52,10 @@ from souverix.trust.certificates import (
     to_pem,
 )
 from souverix.trust.errors import CertificateRefused, Reason
-from souverix.trust.files import ReloadedCredentials
+from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
 from souverix.trust.lineage import lineage_of
+from souverix.trust.succession import MAX_WITHDRAWN_KEYS
 from souverix.v1.trust_pb2 import TrustBundle
 
 #: Capacity of the verified certificate cache, which is cleared when full. Exceeds any controller's connection count.
@@ -180,10 +188,10 @@ class CertificateAuthenticator:
     def _run_checks(self, client: ClientIdentity) -> ClientIdentity:
         try:
             self._check(client)
-        except ClientRejected as refusal:
-            refusal.client = client
+        except ClientRejected as rejection:
+            rejection.client = client
             for listener in self.on_refusal:
-                listener(client, refusal)
+                listener(client, rejection)
             raise
         return client
 
@@ -195,8 +203,8 @@ class CertificateAuthenticator:
         """Returns why a previously accepted client would now be rejected, or "" if it is still valid."""
         try:
             self._check_again(client)
-        except ClientRejected as refusal:
-            return str(refusal)
+        except ClientRejected as rejection:
+            return str(rejection)
         return ""
 
     def _of_leaf(self, leaf: bytes) -> ClientIdentity:
@@ -433,6 +441,31 @@ class CertificateAuthenticator:
         self._calls.recheck()
         for listener in self.on_recheck:
             listener()
+
+
+def build_trust_bundle(facts: Facts, credentials: Credentials) -> TrustBundle | None:
+    """Builds the trust bundle for this domain's clients. Returns None if no CA has ever been rotated."""
+    domain = credentials.identity.domain
+    if not has_rotated(facts, domain):
+        return None
+    bundle, trust = TrustBundle(), read_domain_trust(facts, domain)
+    own_keys = [key_hash_of(ca) for ca in credentials.authorities]
+    # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
+    # chain is outdated until then and must not be distributed.
+    if not (trust and trust.is_rotating) or own_keys[0] in map(key_hash_of, trust.certificates[:1]):
+        bundle.authorities.extend(
+            to_der(c) for c in credentials.certificates[1:] if c not in credentials.roots
+        )
+    if (root := read_root_trust(facts, domain)) is not None:
+        bundle.roots.extend(root.fact.roots)
+        bundle.successions.extend(root.fact.successions)
+    withdrawn = (
+        key for domain_trust in trust_on_path(facts, domain) for key in domain_trust.withdrawn
+    )
+    bundle.withdrawn_keys.extend(
+        [key for key in withdrawn if key not in own_keys][-MAX_WITHDRAWN_KEYS:]
+    )
+    return bundle
 
 
 def _issuer_key(client: ClientIdentity) -> _IssuerKey:

@@ -66,7 +66,7 @@ def _read_access_rule(method: MethodDescriptor) -> AccessRule | None:
         enum_name(options_pb2.Caller.DESCRIPTOR, caller).lower()
         for caller in options[options_pb2.callers]
     }
-    if callers == {"anybody"}:
+    if callers == {"any"}:
         return AccessRule(Role.ANYBODY, ScopeRule.ANYWHERE)
     role = Role(options[options_pb2.role])
     if role:

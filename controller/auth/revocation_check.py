@@ -51,5 +51,7 @@ def format_revocation(entry: RevocationEntry, *, renewed: bool) -> str:
     description = "was renewed from a certificate that was revoked" if renewed else "was revoked"
     if entry.issued_before_s is not None:
         cutoff = datetime.fromtimestamp(entry.issued_before_s, UTC)
-        description = f"is among the certificates first issued before {cutoff:%Y-%m-%dT%H:%M:%SZ}, which were revoked"
+        description = (
+            f"was revoked (with all certificates first issued before {cutoff:%Y-%m-%dT%H:%M:%SZ})"
+        )
     return f"{description} at {revoke_time:%Y-%m-%dT%H:%M:%SZ} by {entry.by}: {entry.reason}"

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from controller.config.sections import ControllerConfig
-from controller.config.upstream import SyncSection
+from controller.config.sections import ControllerConfig, SyncSection
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S
 from federation.state.state import FederationState
 from souverix.formatting import enum_field_name

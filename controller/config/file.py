@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, fields
 from pathlib import Path
 
-from controller.config.downstream import DomainDownstreamSection
 from controller.config.moved import apply_moves
 from controller.config.sections import (
     ConfigError,
     ControllerConfig,
     DomainConnectivitySection,
+    DomainDownstreamSection,
     DomainLifecycleSection,
 )
 from souverix.dial.proxies import ip_of, join, split
@@ -118,7 +118,7 @@ def member_bind_address(config: ControllerConfig) -> str:
     host = split(config.listen.address)[0]
     # etcd binds only IP addresses, and treats 0.0.0.0 as the wildcard for both IPv4 and IPv6.
     if (ip := ip_of(host)) is None or ip.is_unspecified:
-        host = "127.0.0.1" if is_loopback(host) else "0.0.0.0"  # noqa: S104 it demands TLS
+        host = "127.0.0.1" if is_loopback(host) else "0.0.0.0"  # noqa: S104 the member requires TLS
     return join(host, split(config.log.member_address)[1])
 
 

@@ -11,8 +11,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated
 
-from controller.config.advisories import AdvisoriesSection
-from controller.config.downstream import DownstreamSection
 from controller.config.history import HistorySection
 from controller.config.receivers import (
     SEVERITIES,
@@ -21,12 +19,11 @@ from controller.config.receivers import (
     KindName,
     WebhookSection,
 )
-from controller.config.upstream import SyncSection
 from controller.fleet.attention import rules
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.lifecycle.evidence import Automation
 from souverix.payloads.link_limits import LinkLimits
-from souverix.settings.addresses import Address, Host, LoopbackAddress, advertised
+from souverix.settings.addresses import Address, Host, LoopbackAddress, advertised, is_safe_url
 from souverix.settings.declaration import Rule, above_zero, at_least, one_of
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.trust.authority import MAX_LEAF_LIFETIME
@@ -227,6 +224,49 @@ class ParentSection:
 
 
 @dataclass(frozen=True, slots=True)
+class SyncSection:
+    """How a controller syncs with its parent."""
+
+    #: When the controller connects to its parent.
+    mode: Annotated[str, one_of("continuous", "periodic", "opportunistic", "manual")] = "continuous"
+    #: The meaning depends on the mode: the interval between sessions ("periodic"), the longest expected time without a
+    #: link ("opportunistic"), the maximum time between heartbeats ("continuous"), or the expected interval between
+    #: syncs or bundles ("manual"). 0 selects the mode's default.
+    frequency_s: float = 0.0
+    #: Maximum number of events per batch. 0 selects the default.
+    batch_size: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class DownstreamRules:
+    """How a controller sends changes to a child over a persistent link."""
+
+    #: Selects the changes that are sent immediately instead of waiting for `frequency_s`. With "push", these are all
+    #: control lane changes, such as policies and rollouts. With "batch", they are only commands, trust changes and
+    #: authority changes.
+    mode: Annotated[str, one_of("push", "batch")] = "push"
+    #: Maximum time that other changes are delayed for batching. 0 disables the delay.
+    frequency_s: float = 0.0
+    #: Maximum number of events per batch. 0 selects the default of 2000.
+    batch_size: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DomainDownstreamSection(DownstreamRules):
+    """Overrides for one child domain. Accepts every [downstream] setting and inherits the values that it omits."""
+
+    #: ID of the child domain.
+    domain: Id
+
+
+@dataclass(frozen=True, slots=True)
+class DownstreamSection(DownstreamRules):
+    """How a controller sends changes to its children over persistent links."""
+
+    domains: tuple[DomainDownstreamSection, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class AgentsSection:
     """Admission, heartbeats and rate limits for node agents."""
 
@@ -266,6 +306,36 @@ class PayloadsSection:
     #: Disk quota for payloads, in GiB. When it is exceeded, payloads fetched from the parent are evicted, least
     #: recently used first. Uploaded payloads are never evicted.
     max_gib: Annotated[float, at_least(0.01)] = 20.0
+
+
+@dataclass(frozen=True, slots=True)
+class AdvisorySourceSection:
+    """A URL from which the leader imports advisories on a schedule."""
+
+    #: Source name, shown in messages.
+    name: Id
+    #: URL of a zip archive of OSV records.
+    url: Annotated[
+        str,
+        Rule(
+            "a URL such as https://osv.example.org/all.zip (http:// is allowed only for loopback)",
+            is_safe_url,
+        ),
+    ]
+    #: Interval between downloads. Requests are conditional, so an unchanged file is not downloaded again.
+    interval_hours: Annotated[float, at_least(0.01, 8784)] = 6.0
+    #: PEM CA bundle that verifies the server certificate, read at startup. Defaults to the system trust store.
+    ca: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class AdvisoriesSection:
+    """Security advisory feeds."""
+
+    #: A feed is reported as stale in the attention queue if the newest record in its last complete archive exceeds this
+    #: age.
+    max_age_days: Annotated[float, at_least(1, 3660)] = 7.0
+    sources: tuple[AdvisorySourceSection, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,7 @@ class Issuer:
         self.key_problems: dict[str, str] = {}
 
     def authority(self) -> Authority:
-        """Returns the CA from the key store, falling back to the configured files. Raises `AuthorityNotHeld`."""
+        """Returns the CA from the key store, falling back to the configured files. Raises `CaUnavailable`."""
         try:
             ca = self._store.authority(self.now()) or self._in_files()
         except (FilesUnusable, KeyUnreadable, CertificateRefused) as error:
@@ -104,7 +104,7 @@ class Issuer:
         return self._files.directory
 
     def root_fingerprint(self) -> str:
-        """Returns the fingerprint of the root CA that new clients should pin. Raises `AuthorityNotHeld`.
+        """Returns the fingerprint of the root CA that new clients should pin. Raises `CaUnavailable`.
 
         During a root rotation, this is the old root. A client that pins it can verify both roots and survives a
         rollback.
@@ -120,7 +120,7 @@ class Issuer:
 
     @property
     def uses_pkcs11(self) -> bool:
-        """Whether the CA key is in a PKCS#11 token. Raises `AuthorityNotHeld`."""
+        """Whether the CA key is in a PKCS#11 token. Raises `CaUnavailable`."""
         return isinstance(self.authority().key, NamedKey)
 
     async def sign(self, sign: Callable[..., T], *arguments: object) -> T:
@@ -143,7 +143,7 @@ class Issuer:
         return self.queue.result_of(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     def issue(self, public_key: object, kind: Kind, name: str) -> x509.Certificate:
-        """Issues a machine or user certificate inside a decision passed to `submit`. Raises `AuthorityNotHeld`."""
+        """Issues a machine or user certificate inside a decision passed to `submit`. Raises `CaUnavailable`."""
         leaf = self.signed(self._leaf, self.authority(), public_key, kind, name)
         self._check_known(leaf)
         return leaf
@@ -151,7 +151,7 @@ class Issuer:
     async def renew(
         self, public_key: object, current: x509.Certificate, user_life: timedelta | None
     ) -> x509.Certificate:
-        """Renews a machine or user certificate. Raises `AuthorityNotHeld`."""
+        """Renews a machine or user certificate. Raises `CaUnavailable`."""
         owner = identity_of(current)
         leaf = await self.sign(
             self._leaf, self.authority(), public_key, owner.kind, owner.name, current, user_life
@@ -187,7 +187,7 @@ class Issuer:
         """Issues a new certificate for this controller with the same names, and returns it with its intermediates.
 
         Call this through `sign` or in a thread. Use `check_published` first to make sure that peers trust the CA.
-        Raises `AuthorityNotHeld`, `CertificateRefused` or `NameInvalid`.
+        Raises `CaUnavailable`, `CertificateRefused` or `NameInvalid`.
         """
         current, ca = self._authenticator.credentials.current.leaf, self.authority()
         controller_name = dns_name_of(ca.path, ca.identity.trust_domain)
@@ -208,7 +208,7 @@ class Issuer:
         return (leaf, *ca.intermediates)
 
     def has_replaced(self, leaf: x509.Certificate) -> bool:
-        """Returns whether the CA has been replaced since `leaf` was issued. Raises `AuthorityNotHeld`."""
+        """Returns whether the CA has been replaced since `leaf` was issued. Raises `CaUnavailable`."""
         try:
             check_issued(leaf, [self.authority().certificate], leaf.not_valid_after_utc)
         except CertificateRefused:
@@ -216,7 +216,7 @@ class Issuer:
         return False
 
     def check_published(self) -> None:
-        """Raises `AuthorityNotHeld` if the event log lists CAs for this domain, but not the current CA.
+        """Raises `CaUnavailable` if the event log lists CAs for this domain, but not the current CA.
 
         Other controllers would reject certificates from an unpublished CA. The check passes if the log lists no CA at
         all.
@@ -231,7 +231,7 @@ class Issuer:
             )
 
     def answer(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
-        """Builds the API message for an issued certificate and its intermediates. Raises `AuthorityNotHeld`."""
+        """Builds the API message for an issued certificate and its intermediates. Raises `CaUnavailable`."""
         issued = join_pb2.IssuedCertificate(
             certificates=[to_der(c) for c in (leaf, *self.authority().intermediates)]
         )
@@ -239,7 +239,7 @@ class Issuer:
         return issued
 
     def _check_known(self, leaf: x509.Certificate) -> None:
-        """Raises `AuthorityNotHeld` if this controller would reject the certificate and lock out its owner."""
+        """Raises `CaUnavailable` if this controller would reject the certificate and lock out its owner."""
         try:
             check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
         except CertificateRefused as error:

@@ -120,7 +120,7 @@ class KeySharing:
     async def share(self, journal: LeaderJournal, changes: Mapping[str, bytes | None]) -> None:
         """Atomically updates key store entries for all replicas. A value of None removes the entry.
 
-        Call this before committing an event that relies on the entries. Raises `KeyNotInForce`, `TrustError` or
+        Call this before committing an event that relies on the entries. Raises `SigningKeyNotActive`, `TrustError` or
         `LogError`, in which case the next leader may still see the update.
         """
         async with self._lock:

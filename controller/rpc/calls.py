@@ -435,9 +435,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             return None
         try:
             identity: VerifiedIdentity = self._authenticator.of_call(context)
-        except ClientRejected as refusal:
-            if refusal.client is not None:
-                set_current_identity(refusal.client)
+        except ClientRejected as rejection:
+            if rejection.client is not None:
+                set_current_identity(rejection.client)
             raise
         set_current_identity(identity)
         return identity
@@ -469,11 +469,11 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
         if error_to_status(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)
-        refusal = as_rejection(error)
-        if refusal is not None and (
-            _audits_every_rejection(method) or isinstance(refusal, (ClientRejected, AccessDenied))
+        rejection = as_rejection(error)
+        if rejection is not None and (
+            _audits_every_rejection(method) or isinstance(rejection, (ClientRejected, AccessDenied))
         ):
             # The request may have been rejected before authentication, so the principal may be malformed too.
             with contextlib.suppress(ServiceError):
-                await self._audit.note(method, get_caller(context), refusal, request)
+                await self._audit.note(method, get_caller(context), rejection, request)
         await abort(context, error)

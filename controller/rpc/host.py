@@ -102,14 +102,14 @@ class Host:
         self.authenticator = authenticator = _create_authenticator(replica)
         #: None without a certificate authority.
         self.issuer = load_issuer(config, authenticator, replica.keys.store)
-        refusals = RejectionAudit(replica)
-        self.listeners = Listeners(replica, refusals, authenticator, oidc)
+        rejections = RejectionAudit(replica)
+        self.listeners = Listeners(replica, rejections, authenticator, oidc)
         self.run_always(self.listeners)
         if oidc is not None:
             self.run_always(oidc)
             self.signals.provide(ProviderKeysSignal, oidc.signals)
         #: Executes the writes that other controllers forward.
-        self.local_calls = LocalCalls(refusals, replica.authorizer, self.listeners.services)
+        self.local_calls = LocalCalls(rejections, replica.authorizer, self.listeners.services)
 
         self.blobs = BlobStore(config.blob_directory)
         links.attach(replica, self.blobs, self.local_calls)

@@ -35,7 +35,7 @@ class Listeners:
     def __init__(
         self,
         replica: Replica,
-        refusals: RejectionAudit,
+        rejections: RejectionAudit,
         authenticator: CertificateAuthenticator | None,
         oidc: OidcAuthenticator | None,
     ) -> None:
@@ -53,7 +53,7 @@ class Listeners:
         ) -> grpc.aio.Server:
             return new_server(
                 CallInterceptor(
-                    refusals,
+                    rejections,
                     replica.telemetry,
                     server_authenticator,
                     authorizer=replica.authorizer,

@@ -15,12 +15,14 @@ to Souverix.
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import grpc
 
+from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import subject_domains
@@ -31,7 +33,13 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.lineage import EventRef, head_refs, merge_writes, predecessors_in_domain
+from controller.readmodel.lineage import (
+    EventRef,
+    causal_predecessors,
+    head_refs,
+    merge_writes,
+    predecessors_in_domain,
+)
 from controller.readmodel.node_summary import summarize_node
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
@@ -202,6 +210,45 @@ class HistoryReader:
         if len(self._commits) > MAX_CACHED_COMMITS:
             self._commits.popitem(last=False)
         return commits[0]
+
+
+class HistoryWalk:
+    """Follows events back to the events that they replaced, newest commit first.
+
+    Events in domains that the caller may not read are treated as missing.
+    """
+
+    def __init__(
+        self, reader: HistoryReader, starts: Iterable[EventRef], can_read: DomainVisibility
+    ) -> None:
+        self._reader = reader
+        self._sees = can_read
+        self._known: set[EventRef] = set()
+        self._heap: list[tuple[int, EventRef]] = []
+        self._push(starts)
+
+    @property
+    def pending(self) -> list[EventRef]:
+        """The events from which the traversal will continue."""
+        return [ref for _, ref in self._heap]
+
+    async def events(self) -> AsyncGenerator[HistoricalEvent, None]:
+        """Yields events, newest first, after removing them from `pending`. Raises `ReadLimitExceeded` or `LogError`."""
+        while self._heap:
+            event = await self._reader.event(self._heap[0][1])
+            _, ref = heapq.heappop(self._heap)
+            if event is not None:
+                self._push(causal_predecessors(ref, event.event))
+                yield event
+
+    def _push(self, refs: Iterable[EventRef]) -> None:
+        for ref in refs:
+            offset = self._reader.offset(ref) if self._sees(ref.key.domain) else None
+            if offset is None:
+                self._reader.missing += 1
+            elif ref not in self._known:
+                self._known.add(ref)
+                heapq.heappush(self._heap, (-offset, ref))
 
 
 class HistoricalView:

@@ -107,7 +107,7 @@ class _EnumField(NamedTuple):
     #: The names of the enum's values, by number.
     values: Mapping[int, str]
     #: The nested fields of a message field. Empty for an enum field.
-    below: tuple[_EnumField, ...]
+    subfields: tuple[_EnumField, ...]
 
 
 def check_enums(request: Message) -> None:
@@ -119,13 +119,13 @@ def check_enums(request: Message) -> None:
 
 
 def _check_enums(message: Message, fields: tuple[_EnumField, ...]) -> None:
-    for name, is_repeated, path, values, below in fields:
-        if below:
+    for name, is_repeated, path, values, subfields in fields:
+        if subfields:
             if is_repeated:
                 for element in getattr(message, name):
-                    _check_enums(element, below)
+                    _check_enums(element, subfields)
             elif message.HasField(name):
-                _check_enums(getattr(message, name), below)
+                _check_enums(getattr(message, name), subfields)
             continue
         value = getattr(message, name)
         for number in value if is_repeated else (value,):
@@ -144,16 +144,16 @@ def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
         if OUTPUT_ONLY in options[field_behavior]:
             continue
         values: dict[int, str] = {}
-        below: tuple[_EnumField, ...] = ()
+        subfields: tuple[_EnumField, ...] = ()
         if field.enum_type is not None:
             values = {value.number: value.name for value in field.enum_type.values}
         elif inner is not None and not inner.GetOptions().map_entry:
             # Skip the well-known types. They contain no Souverix enums, and some are recursive.
-            below = (
+            subfields = (
                 () if inner.file.package == "google.protobuf" else _enum_fields(inner, f"{path}.")
             )
-        if values or below:
-            enum_fields.append(_EnumField(field.name, field.is_repeated, path, values, below))
+        if values or subfields:
+            enum_fields.append(_EnumField(field.name, field.is_repeated, path, values, subfields))
     return tuple(enum_fields)
 
 

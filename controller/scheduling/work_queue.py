@@ -128,7 +128,7 @@ class WorkQueue(Generic[K]):
         """Wraps the processing of a key. An exception in the block is logged and suppressed, and the key is retried."""
         try:
             yield
-        except Exception as error:  # noqa: BLE001 what is wrong with one key must not hold up all others
+        except Exception as error:  # noqa: BLE001 one failing key must not block the others
             self.failed(key, error)
 
     def done(self, key: K, after_s: float | None = None) -> None:

@@ -6,8 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from controller.config.downstream import DownstreamRules
-from controller.config.sections import ControllerConfig
+from controller.config.sections import ControllerConfig, DownstreamRules
 from controller.fleet.connectivity.schedule import grace_s
 from federation.events import aspects
 from federation.events.identifiers import Lane

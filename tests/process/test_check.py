@@ -71,7 +71,7 @@ def test_the_controllers_check_refuses_what_its_start_refuses(federation: LocalF
         (federation.signing_key(ROOT), missing, "trust.signing_key"),
         (federation.signing_key(ROOT), federation.signing_key(ZONE), "made for another key"),
         (own, other, "this is controller global-control"),
-        (certificates.authority(ROOT), certificates.authority(ZONE), "authority: "),
+        (certificates.authority(ROOT), certificates.authority(ZONE), "ca: "),
         (federation.directory / "genesis.bin", missing, "trust.genesis"),
         (certificates.authority_file(ROOT), missing, "certificate_authority"),
         (federation.enrollment_address(ROOT), federation.address(ROOT), "has the same port"),

@@ -174,7 +174,10 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
     own, other = (certificates.leaf(d, Kind.CONTROLLER, f"{d}-control") for d in (ZONE, ROOT))
     named(site.controller((own, other)), "settings", "controller/global-control", "")
     named(
-        site.controller((site.address, closed)), "service", "the replica is not running", "start it"
+        site.controller((site.address, closed)),
+        "service",
+        "the replica is not running",
+        "start the controller",
     )
     unknown = certificates.leaf(ZONE, Kind.CONTROLLER, "unknown")
     renamed = site.controller((own, unknown), (f'id = "{ZONE}-control"', 'id = "unknown"'))

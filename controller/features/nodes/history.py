@@ -16,9 +16,8 @@ from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
-from controller.rpc.past import HistoryReader, ReadLimitExceeded
+from controller.rpc.past import HistoryReader, HistoryWalk, ReadLimitExceeded
 from controller.rpc.services import ServicePart
-from controller.rpc.walk import HistoryWalk
 from federation.errors import InvalidField
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.codec import UNKNOWN_ASPECTS, Write

@@ -50,7 +50,7 @@ FlagResolver = Callable[[RecordChange], Permissions]
 def check_change(change: RecordChange, declared: Permissions) -> None:
     """Checks that the domain's autonomy allows a change. `declared` is the aspect's default set of flags.
 
-    Raises `AuthorityError` or `AutonomyLacking`.
+    Raises `AuthorityError` or `InsufficientAutonomy`.
     """
     context, aspect = change.context, change.key.aspect
     if not (context.unconfirmed or context.is_bound):

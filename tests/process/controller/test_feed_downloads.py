@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from controller.config.advisories import AdvisoriesSection, AdvisorySourceSection
+from controller.config.sections import AdvisoriesSection, AdvisorySourceSection
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry.catalogue import FEED_AGE

@@ -108,7 +108,7 @@ def test_the_health_of_a_replica_is_an_exit_code(
     arguments = ["health", "--config", str(laid_out.config_path("global"))]
     process = start(start_process, laid_out)
     serves = CliRunner().invoke(main, [*arguments, "--wait", str(READY_WITHIN_S)])
-    assert (serves.exit_code, serves.stdout) == (0, "it serves\n")
+    assert (serves.exit_code, serves.stdout) == (0, "replica is ready\n")
     process.stop()
     silent = CliRunner().invoke(main, arguments)
     assert silent.exit_code == 1
@@ -126,7 +126,7 @@ def test_a_replica_without_its_log_lives_but_does_not_serve(
     process.wait_for_port(int(health.rpartition(":")[2]))
     arguments = ["health", "--config", str(laid_out.config_path("global"))]
     lives = CliRunner().invoke(main, [*arguments, "--liveness"])
-    assert (lives.exit_code, lives.stdout) == (0, "it runs\n")
+    assert (lives.exit_code, lives.stdout) == (0, "replica is running\n")
     serves = CliRunner().invoke(main, arguments)
     assert (serves.exit_code, serves.stdout) == (
         75,

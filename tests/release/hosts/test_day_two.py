@@ -156,7 +156,7 @@ def fleet(shared_fleet: Fleet) -> Iterator[Fleet]:
 def test_empty_hosts_become_a_fleet(fleet: Fleet) -> None:
     printed = fleet.play("start/production.md")
     assert re.search(r"^edge-7 .* LIVE ", printed, re.MULTILINE)
-    assert "user:bob has operator over zone-1" in printed, "Bob was refused"
+    assert "user:bob has operator in zone-1" in printed, "Bob was refused"
     assert printed.count("can be restored") == 2
     for host in ("hq", "zone-1"):
         backups = f"ssh root@{host}.fleet.example ls /var/backups/souverix"

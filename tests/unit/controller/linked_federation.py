@@ -17,9 +17,9 @@ from controller.config.sections import (
     ListenSection,
     LogSection,
     ParentSection,
+    SyncSection,
     TrustSection,
 )
-from controller.config.upstream import SyncSection
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from controller.scheduling.tasks import cancel_and_wait

@@ -13,8 +13,7 @@ from typing import Final
 
 import httpx
 
-from controller.config.advisories import AdvisorySourceSection
-from controller.config.sections import ConfigError
+from controller.config.sections import AdvisorySourceSection, ConfigError
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
 from controller.features.advisories.feeds.archives import BadFile

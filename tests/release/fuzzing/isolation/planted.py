@@ -13,6 +13,7 @@ from controller.features.nodes import history as node_history
 from controller.fleet.revisions.history import PolicyHistory
 from controller.rpc import past as node_past
 from controller.rpc.blobs import BlobDownloads
+from controller.rpc.past import HistoryWalk
 from controller.rpc.rules import (
     approval_checks,
     freeze_checks,
@@ -20,7 +21,6 @@ from controller.rpc.rules import (
     supply_checks,
 )
 from controller.rpc.rules.table import RULES, AdmissionRule
-from controller.rpc.walk import HistoryWalk
 from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
 from tests.simulation.planted import planted
 

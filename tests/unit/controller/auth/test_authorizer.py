@@ -166,7 +166,7 @@ def test_a_denial_names_role_scope_and_next_step(federation: Federation) -> None
         "role": "domain-admin",
         "domain": ZONE,
     }
-    assert "viewer over region-a" in str(caught.value)
+    assert "viewer in region-a" in str(caught.value)
     assert f"souverixctl create role-binding {ZONE} --role domain-admin --member user:alice" in str(
         caught.value
     )

@@ -33,7 +33,7 @@ def test_the_store_alone_must_not_fill_the_log(tmp_path: Path) -> None:
 
 
 def test_all_zeros_are_no_key_for_backups(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"backup\.encrypt_to is no public key"):
+    with pytest.raises(ConfigError, match=r"backup\.encrypt_to is invalid: .*public key"):
         loaded(tmp_path, ROOT + f'[backup]\nencrypt_to = "{format_recipient(bytes(32))}"\n')
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.config.downstream import DomainDownstreamSection, DownstreamSection
+from controller.config.sections import DomainDownstreamSection, DownstreamSection
 from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
 from souverix.v1 import (

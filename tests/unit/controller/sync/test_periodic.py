@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from controller.config.upstream import SyncSection
+from controller.config.sections import SyncSection
 from controller.replica.node_rules import current_freshness
 from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 from federation.events.identifiers import Key

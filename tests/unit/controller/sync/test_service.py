@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from controller.config.upstream import SyncSection
+from controller.config.sections import SyncSection
 from controller.sync.service import MAX_REPLAYS, MIN_REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import sync_pb2

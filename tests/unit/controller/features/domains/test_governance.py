@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.config.differences import find_config_mismatches
-from controller.config.upstream import SyncSection
+from controller.config.sections import SyncSection
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import EtagMismatch, InvalidWrite, WrongState
 from federation.writes.domains import full_autonomy

@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from controller.config.sections import AccessSection
-from controller.config.upstream import SyncSection
+from controller.config.sections import AccessSection, SyncSection
 from controller.rpc import past
 from controller.rpc.paging import encode_token, query_digest
 from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN

@@ -385,7 +385,7 @@ async def test_content_that_is_declared_or_runs_is_deleted_only_by_force(top: Co
     await top.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2})
     )
-    assert "nodes/za is to run" in await why(delete(top, "global/app"))
+    assert "nodes/za has desired version" in await why(delete(top, "global/app"))
     await policy(top, "zb")
     assert "policies/p declares" in await why(delete(top, "global/app"))
 

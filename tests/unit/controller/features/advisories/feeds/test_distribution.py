@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.config.upstream import SyncSection
+from controller.config.sections import SyncSection
 from controller.features.advisories.feeds import distribution
 from controller.features.advisories.feeds.live import LiveFeeds
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES

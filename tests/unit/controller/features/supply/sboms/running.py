@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from controller.config.upstream import SyncSection
+from controller.config.sections import SyncSection
 from federation.events.aspects import ACTUAL_STATE, INVENTORY
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, observation_pb2
