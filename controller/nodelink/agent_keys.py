@@ -126,7 +126,7 @@ def draft_pin(
         proposal,
         audit_pb2.AuditRecord(
             principal=controller,
-            action="node.key_vouched" if existing_key else "node.key_pinned",
+            action="node.key_bound" if existing_key else "node.key_pinned",
             resource=f"domains/{domain}/nodes/{node}",
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details=details,

@@ -334,7 +334,7 @@ class ConnectivityRecorder:
 def _failover_disconnect(grace_s: float) -> Disconnect:
     """Returns the disconnect reason for nodes that miss the grace period. Caching saves 140 MiB per million nodes."""
     detail = f"the node did not reconnect within {grace_s:g} s of the leader change"
-    return Disconnect("not_back_after_change_of_leader", detail)
+    return Disconnect("failover_reconnect_timeout", detail)
 
 
 def _relay_id(link: Link) -> str:

@@ -164,4 +164,4 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
 def _close_for_invalid_certificate(link: Link, cause: str) -> None:
     message = f"the certificate of node {link.node} is no longer valid: {cause}"
-    link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_ended", message)
+    link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_invalid", message)

@@ -143,7 +143,7 @@ class ParentDialer:
             result = await self._one_session(journal, strategy)
             if result.reason == sync_pb2.GOODBYE_REASON_RETIRED:
                 self._note_retirement(result.message)
-            if result.reason == sync_pb2.GOODBYE_REASON_LEVEL:
+            if result.reason == sync_pb2.GOODBYE_REASON_IN_SYNC:
                 attempt = 0
                 if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                     await self._pause(strategy.frequency_s)
@@ -292,14 +292,14 @@ class ParentDialer:
                     self._rejection = None
             if not driver.live.is_set():
                 self._dialer.refused(connection.route, *leader_hints[:1])
-            elif close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
+            elif close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
                 self._dialer.ended(connection.route)
         except dial.Unreachable as error:
             close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"UNAVAILABLE: {error}")
             started_s = time.monotonic()
         finally:
             self._links.ended(driver, close.message)
-        if close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
+        if close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
             _log.info(
                 "not connected to the parent",
                 extra={"address": driver.address, "reason": close.message},

@@ -220,7 +220,7 @@ class SessionDriver:
 
     def request_flush(self) -> None:
         """Asks a batching parent to flush, and treats it as out of sync until it reports otherwise."""
-        if self.live.is_set() and self.session.peer_hello.holds_changes:
+        if self.live.is_set() and self.session.peer_hello.batches_changes:
             self.session.peer_in_sync = False
             self.send(sync_pb2.Frame(flush={}))
 

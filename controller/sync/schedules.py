@@ -31,7 +31,7 @@ class SyncSchedules:
         """Returns whether a session closed as planned, and if so, schedules the next periodic sync."""
         session, closed = driver.session, driver.closed
         interval_s = _interval_s(replica, driver)
-        closed_in_sync = closed is not None and closed.reason == sync_pb2.GOODBYE_REASON_LEVEL
+        closed_in_sync = closed is not None and closed.reason == sync_pb2.GOODBYE_REASON_IN_SYNC
         if not interval_s:
             self.next_syncs.pop(session.peer, None)
             return closed_in_sync

@@ -23,7 +23,7 @@ from souverix.v1 import controller_pb2
 
 #: Reasons why a stream accepts no more events.
 STREAM_SEALED = "STREAM_SEALED"
-CHAIN_CONTRADICTED = "CHAIN_CONTRADICTED"
+CHAIN_CONFLICT = "CHAIN_CONFLICT"
 
 #: Aspects whose records can invalidate other events, including events that arrived earlier.
 INVALIDATING_ASPECTS = tuple(aspect for aspect in DECLARED if aspect.options.core.bounds_events)
@@ -136,7 +136,7 @@ class StreamRestrictions:
     def limit(self, stream: StreamId, is_within: IsWithin) -> StreamLimit | None:
         """Returns the stream's last valid event, or None if the stream is unrestricted."""
         if stream in self._contradicted:
-            return StreamLimit(0, b"", CHAIN_CONTRADICTED)
+            return StreamLimit(0, b"", CHAIN_CONFLICT)
         return self.revoked_end(stream, is_within)
 
     def revoked_end(self, stream: StreamId, is_within: IsWithin) -> StreamLimit | None:

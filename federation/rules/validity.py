@@ -18,7 +18,7 @@ from federation.events.identifiers import Aspect, StreamId
 from federation.events.merge import Siblings
 from federation.rules.authority import AuthorityTable
 from federation.rules.bounds import (
-    CHAIN_CONTRADICTED,
+    CHAIN_CONFLICT,
     INVALIDATING_ASPECTS,
     STREAM_SEALED,
     KnownInvalidations,
@@ -31,7 +31,7 @@ from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.truncation import MaskedWrite, Truncation, Truncations
 
 #: Permanent rejection reasons. The remaining events of such a stream are not kept in memory.
-FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONTRADICTED})
+FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONFLICT})
 
 
 class RunSegment(NamedTuple):
@@ -236,7 +236,7 @@ class ValidityChecker:
                 self.bounds.contradict(stream)
                 self.discovered.contradicted.add(stream)
                 self.needs_rebuild = self.needs_rebuild or stream_state.applied > 0
-                return CHAIN_CONTRADICTED
+                return CHAIN_CONFLICT
         return ""
 
     def _decision_on(

@@ -492,7 +492,7 @@ class SyncSession:
         self.last_in_sync_ms = now_ms
         if self._settings.keep_open:
             return []
-        close = Close(sync_pb2.GOODBYE_REASON_LEVEL, "both sides are in sync")
+        close = Close(sync_pb2.GOODBYE_REASON_IN_SYNC, "both sides are in sync")
         return self._end(SyncTrigger.IN_SYNC, close)
 
     def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:

@@ -276,7 +276,9 @@ class Agent:
                 self._link.fence_stored(effect.fence)
                 self._log.info("fence_stored", fence=fence_text(effect.fence))
             case effects.LinkClosed(trigger=Trigger.VISIT_OVER):
-                self._log.info("visit_over", controller=effect.address, detail=effect.detail)
+                self._log.info(
+                    "scheduled_connection_closed", controller=effect.address, detail=effect.detail
+                )
             case effects.LinkClosed():
                 self._replay = None
                 is_refused = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)

@@ -25,7 +25,10 @@ def test_a_node_renews_before_a_long_pause_and_announces_its_return(fleet: Fleet
     fleet.advance(seconds=10)
     connectivity = root.node("buoy").connectivity
     assert connectivity.link.mode == connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
-    assert (connectivity.link.reason, connectivity.link.relay) == ("visit_complete", "mast")
+    assert (connectivity.link.reason, connectivity.link.relay) == (
+        "scheduled_connection_complete",
+        "mast",
+    )
     # The old certificate had 14 hours left. The node returns when the new one is due for renewal.
     return_time = connectivity.return_eta.ToDatetime(UTC)
     assert timedelta(hours=15) < return_time - datetime.now(UTC) < timedelta(hours=17)
@@ -56,7 +59,7 @@ def test_visits_pick_up_pending_work_and_do_not_count_as_flapping(fleet: Fleet) 
     relay.start()
     fleet.advance(seconds=60)
 
-    assert buoy.log.count("visit_over") >= 4
+    assert buoy.log.count("scheduled_connection_closed") >= 4
     assert "SUCCEEDED" in root.ctl("get command", command).out
     assert "registers" in root.ctl("describe attestation buoy -o json").out
     history = root.ctl("get history buoy --type connectivity").out

@@ -245,7 +245,7 @@ def test_a_far_link_is_not_taken_for_a_fault(site: Site) -> None:
 
 def test_a_node_between_two_visits_is_in_order(site: Site) -> None:
     site.federation.start_agent(ZONE, "buoy", "--connect-interval", "3600")
-    site.wait_for_log("agent/buoy", "visit_over")
+    site.wait_for_log("agent/buoy", "scheduled_connection_closed")
     report = site.node(node="buoy")
     assert report["first_failure"] is None
     assert "between two visits" in report["findings"][-1]["message"]

@@ -354,7 +354,7 @@ class BundleMethods(ServicePart):
             return choice
         desired = await find_required_content(self._state, peer.domain)
         contents = [each for each in desired if ALL not in left_out and not each.is_among(left_out)]
-        held = set() if request.full else self.ledger.held_payloads(peer.controller)
+        held = set() if request.full else self.ledger.stored_payloads(peer.controller)
         needed = (
             (collect_payload_digests(contents) - held) | collect_payload_digests(asked_for)
         ) - left_out

@@ -17,7 +17,7 @@ from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import RUN_DECISION
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import CHAIN_CONTRADICTED, STREAM_SEALED
+from federation.rules.bounds import CHAIN_CONFLICT, STREAM_SEALED
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
@@ -28,7 +28,7 @@ from souverix.v1 import controller_pb2
 ACCEPTABLE = frozenset({KEY_UNKNOWN, KEY_NOT_VALID, KEY_SUPERSEDED})
 
 #: Reasons that are already a final decision.
-DECIDED = frozenset({STREAM_SEALED, CHAIN_CONTRADICTED})
+DECIDED = frozenset({STREAM_SEALED, CHAIN_CONFLICT})
 
 #: Hexadecimal digits of the chain hash in a name. Enough to tell apart two batches of one stream with the same end.
 NAME_DIGITS = 16

@@ -56,7 +56,7 @@ TRANSITIONS: Final[Transitions[PeerLinkState, PeerEvidence]] = {
     (PeerLinkState.DOWN, PeerEvidence.BRIEF_CONTACT): Transition(
         PeerLinkState.DOWN,
         "the time of last contact is updated",
-        reason="visit_over",
+        reason="scheduled_connection_closed",
     ),
     **{
         (state, PeerEvidence.IN_SYNC): Transition(

@@ -48,7 +48,7 @@ class LinkEvidence(enum.Enum):
 
 
 #: Reason code recorded when a scheduled connection closes with no work pending.
-VISIT_COMPLETE = "visit_complete"
+VISIT_COMPLETE = "scheduled_connection_complete"
 
 _M, _E = Mode, LinkEvidence
 
@@ -97,7 +97,7 @@ TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
     (_M.EDGE_CACHED, _E.CONNECTION_PROLONGED): Transition(
         _M.EDGE_CACHED,
         "upstream controllers learn that the node is currently connected",
-        reason="visit_lasts",
+        reason="scheduled_connection_extended",
     ),
     (_M.EDGE_CACHED, _E.CONNECTION_FINISHED): Transition(
         _M.EDGE_CACHED,

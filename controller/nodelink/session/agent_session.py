@@ -356,13 +356,13 @@ class AgentSession:
             for task in done:
                 task.result()
         except (LinkProtocolError, FragmentError, InvalidWrite, BlobStoreError) as error:
-            link.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_broken", str(error))
+            link.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_error", str(error))
         except NodeMoved as error:
             link.end(nodelink_pb2.LINK_END_MOVED, "moved", str(error))
         except OSError as error:
             message = f"the controller failed to read its blob store: {error}; check the controller's disk"
             reason = nodelink_pb2.LINK_END_UNSPECIFIED
-            link.end(reason, "values_not_read", message, retry_after_s=BUSY_RETRY_S)
+            link.end(reason, "blob_read_failed", message, retry_after_s=BUSY_RETRY_S)
         except Exception as error:  # noqa: BLE001 one link's failure must not affect others
             _log.exception("agent link failed", extra={"node": link.node}, exc_info=error)
             message = "internal error on the agent link; see the controller log for details"

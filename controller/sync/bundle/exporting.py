@@ -107,7 +107,7 @@ class BundleExporter:
             search = read_grant(self._replica.state, domain, parent)
             self._writer.put_grant(await search_log(self._replica, search))
             digests = await self._payloads.complete()
-            self.manifest.held_payloads.extend(digests[:MAX_LISTED_PAYLOADS])
+            self.manifest.stored_payloads.extend(digests[:MAX_LISTED_PAYLOADS])
         for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
         await self._put_sboms()

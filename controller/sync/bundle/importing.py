@@ -73,7 +73,7 @@ MAX_REPORTED_GAPS = 100
 
 _RUN_ERRORS = {
     RunStatus.ROLLBACK: (
-        "BUNDLE_CHAIN_CONTRADICTED",
+        "BUNDLE_CHAIN_CONFLICT",
         (
             "contains events that conflict with local events with the same sequence numbers, so one of "
             "the two logs was rolled back. Nothing was imported. Export a bundle for the restored "

@@ -54,10 +54,10 @@ class BundleLedger:
         peer = self._loaded().get(controller)
         return [] if peer is None else list(peer.rejected_versions)
 
-    def held_payloads(self, controller: str) -> set[str]:
+    def stored_payloads(self, controller: str) -> set[str]:
         """Returns the digests of the payloads that a peer had, as of its newest imported bundle."""
         peer = self._loaded().get(controller)
-        return set() if peer is None else set(peer.held_payloads)
+        return set() if peer is None else set(peer.stored_payloads)
 
     def wanted_feeds(self) -> dict[str, feeds_pb2.WantedFeeds]:
         """Returns the feeds that each child requested in its newest bundle, keyed by controller ID."""
@@ -108,7 +108,7 @@ class BundleLedger:
         if version >= (peer.imported_incarnation, peer.imported_counter):
             peer.imported_incarnation, peer.imported_counter = version
             peer.imported_create_time.CopyFrom(manifest.create_time)
-            peer.held_payloads[:] = manifest.held_payloads
+            peer.stored_payloads[:] = manifest.stored_payloads
             if wanted_feeds is not None:
                 peer.wanted_feeds.CopyFrom(wanted_feeds)
             del peer.rejected_versions[:]

@@ -165,7 +165,7 @@ def full_bundle_required_error(peer: str) -> ServiceError:
 
 
 def _chain_conflict_error(message: str) -> ServiceError:
-    return ServiceError(grpc.StatusCode.FAILED_PRECONDITION, "BUNDLE_CHAIN_CONTRADICTED", message)
+    return ServiceError(grpc.StatusCode.FAILED_PRECONDITION, "BUNDLE_CHAIN_CONFLICT", message)
 
 
 async def _start_incarnation(replica: Replica, lost_incarnation: int, peer: str) -> NoReturn:

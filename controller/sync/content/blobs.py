@@ -233,8 +233,10 @@ class BlobExchange:
     async def _store(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> bool:
         """Stores and replicates a received chunk. Returns False if it was withheld, missing or could not be stored."""
         fields = {"digest": chunk.digest, "peer": driver.session.peer}
-        if chunk.kept_by:
-            _log.info("blob withheld by a data policy", extra={**fields, "domain": chunk.kept_by})
+        if chunk.restricted_by:
+            _log.info(
+                "blob withheld by a data policy", extra={**fields, "domain": chunk.restricted_by}
+            )
             return False
         if chunk.missing:
             _log.warning("blob missing at the peer", extra=fields)
@@ -291,7 +293,7 @@ class BlobExchange:
     ) -> None:
         """Rejects and audits a request for chunks that a data policy withholds from the parent."""
         for claim in chunks:
-            response = sync_pb2.Chunk(**claim._asdict(), missing=True, kept_by=restricted_by)
+            response = sync_pb2.Chunk(**claim._asdict(), missing=True, restricted_by=restricted_by)
             driver.send(sync_pb2.Frame(chunk=response))
         detail = (
             f"denied a request for {len(chunks)} chunks: blobs are restricted to {restricted_by} by "

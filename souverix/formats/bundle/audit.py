@@ -22,7 +22,7 @@ from federation.events.clock import ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.acceptance import PENDING_REASONS, check_run
-from federation.rules.bounds import CHAIN_CONTRADICTED, KnownInvalidations
+from federation.rules.bounds import CHAIN_CONFLICT, KnownInvalidations
 from federation.rules.root_succession import root_keys_in_chain
 from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import FederationState
@@ -275,7 +275,7 @@ def _check_run(
     if limit is not None and last >= limit.last:
         counting = run.events[: max(0, limit.last - run.first_sequence + 1)]
         if limit.chain_hash and counting and extend_chain(before, counting) != limit.chain_hash:
-            report.stop(ProofStatus.BROKEN, CHAIN_CONTRADICTED, where)
+            report.stop(ProofStatus.BROKEN, CHAIN_CONFLICT, where)
             return
         if last > limit.last:
             # The controller that ended the stream vouches for the events up to the limit.

@@ -165,7 +165,7 @@ def test_a_branch_that_the_controller_above_does_not_hold_has_no_effect(tree: Tr
         observer.submit(partial(Proposal.receive, peer=tree.region.name, run=run))
 
     assert version(observer.state, Key(ZONE, "policies/p9", POLICY)) == ""
-    assert observer.state.streams[stream].quarantine_reason == "CHAIN_CONTRADICTED"
+    assert observer.state.streams[stream].quarantine_reason == "CHAIN_CONFLICT"
     assert contents(observer.replayed()) == contents(observer.state)
 
 

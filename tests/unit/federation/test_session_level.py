@@ -46,7 +46,7 @@ def test_session_that_is_not_kept_open_ends_once_both_sides_are_level(
     assert versions(root, "region-a") == {"v1"}
     for side in (below, above):
         assert side.closed is not None
-        assert side.closed.reason == sync_pb2.GOODBYE_REASON_LEVEL
+        assert side.closed.reason == sync_pb2.GOODBYE_REASON_IN_SYNC
         assert side.session.phase is SyncPhase.CLOSED
     assert below.session.last_in_sync_ms == region.now_ms
 

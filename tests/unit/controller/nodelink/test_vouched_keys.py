@@ -345,7 +345,7 @@ async def test_a_key_that_was_pinned_in_clear_is_vouched_for_once_there_is_tls(
         assert (await ScriptedAgent(served, shown=own).greet()).HasField("welcome")
         assert pinned(served).certificate == fingerprint(own.leaf)
         assert pinned(served).public_key == key_of("n1").public_key
-        [record] = audited(served, "node.key_vouched")
+        [record] = audited(served, "node.key_bound")
         assert (record.principal, record.resource) == (
             "controller:global-control",
             f"domains/{ROOT}/nodes/n1",

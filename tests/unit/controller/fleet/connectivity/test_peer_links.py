@@ -115,7 +115,11 @@ def test_a_visit_too_short_to_be_a_link_moves_the_time_since_when_nothing_is_kno
     assert gone(links, 21.0) is None
     change = gone(links, 31.0)
     assert change is not None
-    assert (change.state, change.reason, change.heard_s) == (DOWN, "visit_over", 20.0)
+    assert (change.state, change.reason, change.heard_s) == (
+        DOWN,
+        "scheduled_connection_closed",
+        20.0,
+    )
     assert gone(links, 60.0) is None
 
 

@@ -249,11 +249,11 @@ def test_a_domain_has_thresholds_of_its_own() -> None:
 
 def test_what_was_recorded_before_goes_on_and_gets_time_to_come_back() -> None:
     table = ConnectivityTable(LIMITS)
-    gone = Disconnect("not_back_after_change_of_leader", "no link since")
+    gone = Disconnect("failover_reconnect_timeout", "no link since")
     table.restore("n1", "zone", Mode.LIVE, None, None, 30.0, gone)
     assert swept(table, 29.0) == []
     (change,) = swept(table, 30.0)
-    assert change.reason == "not_back_after_change_of_leader"
+    assert change.reason == "failover_reconnect_timeout"
 
 
 @pytest.mark.parametrize(("expected_s", "overdue_s"), [(80.0, 180.0), (-10.0, 230.0)])
