@@ -101,7 +101,7 @@ def test_withheld_data_is_missing_upstream_with_an_explanation(
         "--out",
         tmp_path / "blob",
     )
-    assert explanation in root.ctl(*get_blob, code=3).err
+    assert "restricted to domain zone by a data policy" in root.ctl(*get_blob, code=3).err
     zone.ctl(*get_blob)
 
 

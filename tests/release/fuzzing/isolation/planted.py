@@ -55,7 +55,7 @@ def _tokens_name_any_event() -> Iterator[None]:
 
     with (
         patch.object(node_past.HistoryReader, "event", event),
-        patch.object(node_history, "Walk", walk),
+        patch.object(node_history, "HistoryWalk", walk),
     ):
         yield
 

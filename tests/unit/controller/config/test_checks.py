@@ -24,7 +24,7 @@ from tests.unit.controller.written_config import ROOT, ZONE, loaded
         (
             'id = "edge-a1-control"',
             'id = "Edge A1"',
-            "controller.id is 'Edge A1', but must be an id",
+            "controller.id is 'Edge A1', but must be an ID",
         ),
         (
             'kind = "sqlite"',
@@ -64,7 +64,7 @@ from tests.unit.controller.written_config import ROOT, ZONE, loaded
         (
             'controller = "region-a-control"',
             'controller = "/"',
-            "parent.controller is '/', but must be an id",
+            "parent.controller is '/', but must be an ID",
         ),
         ("127.0.0.1:7500", "127.0.0.1", "but must be HOST:PORT"),
         ("127.0.0.1:7500", "127.0.0.1:65536", "but must be HOST:PORT"),
@@ -200,7 +200,7 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
         ('[tls]\ndirectory = "tls"\n', "", "listen.user_address requires a [tls] section"),
         ("127.0.0.1:7443", "127.0.0.1:7500", "the same port as listen.address"),
         ("127.0.0.1:7443", "people", "listen.user_address is 'people', but must be HOST:PORT"),
-        ('"corp"', '"Corp@evil"', "access.oidc.name is 'Corp@evil', but must be an id"),
+        ('"corp"', '"Corp@evil"', "access.oidc.name is 'Corp@evil', but must be an ID"),
         ('"souverix"', '""', "access.oidc.audience is '', but must be"),
         ("jwks =", "clock_skew_s = 301\njwks =", "access.oidc.clock_skew_s is 301.0, but must be"),
         ("jwks =", "clock_skew_s = nan\njwks =", "access.oidc.clock_skew_s is nan, but must be"),
