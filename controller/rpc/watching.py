@@ -32,7 +32,7 @@ from federation.state.state import Applied, FederationState
 R = TypeVar("R")
 T = TypeVar("T")
 Reply = TypeVar("Reply")
-Resource_co = TypeVar("Seen_co", covariant=True)
+Resource_co = TypeVar("Resource_co", covariant=True)
 
 #: Maximum duration of a watch, after which it ends with a bookmark. Reconnecting spreads clients across the replicas
 #: and authorizes them again.

@@ -39,7 +39,7 @@ enrollment = "automatic"
         ("settle_s = 1", "lifecycle.settle_s is not a setting"),
         (
             '[[lifecycle.domains]]\ndomain = "A"',
-            "lifecycle.domains[0].domain is 'A', but must be an id",
+            "lifecycle.domains[0].domain is 'A', but must be an ID",
         ),
         (
             '[[lifecycle.domains]]\ndomain = "a"\n[[lifecycle.domains]]\ndomain = "a"',
