@@ -241,7 +241,7 @@ def test_a_conflict_is_listed_described_and_resolved(fleet: Fleet) -> None:
     [conflict] = zone.ctl("get conflicts --open -o json").json["conflicts"]
     conflict_id = conflict["name"].removeprefix("conflicts/")
     described = zone.ctl("describe conflict", conflict_id).out
-    for text in (zone.id, root.id, "the master-of-record wrote it", "by-the-zone"):
+    for text in (zone.id, root.id, "it was written by the master-of-record", "by-the-zone"):
         assert text in described
 
     zone.ctl(f"set conflict {conflict_id} --winner {root.id}")

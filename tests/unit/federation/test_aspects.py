@@ -102,7 +102,7 @@ def test_an_aspect_reads_its_value(root: MemoryController) -> None:
     assert POLICY.read(root.state, ROOT, "policies/p") == key.require(root.state) == spec
     [write] = root.state.siblings(key)
     assert write.body_as(POLICY) == spec
-    with pytest.raises(TypeError, match="policy is read as job"):
+    with pytest.raises(TypeError, match="cannot read a policy write as job"):
         write.body_as(JOB)
 
 

@@ -185,7 +185,7 @@ def test_domain_without_a_record_takes_no_writes() -> None:
 def test_master_that_is_to_hand_over_writes_no_more() -> None:
     made = table(record("edge-a1", next_master="region-a-control"))
     for link_up in (True, False):
-        with pytest.raises(WrongState, match="handed over to region-a-control"):
+        with pytest.raises(WrongState, match="transferred to region-a-control"):
             decide(made, "edge-a1-control", "edge-a1", link_up=link_up)
 
 

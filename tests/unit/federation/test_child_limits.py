@@ -49,7 +49,7 @@ def test_a_used_limit_continues_after_an_hour_and_says_so() -> None:
     budget.take(DataCategory.REPORTS, 1, 0)
     (wait,) = budget.waits(0)
     assert (wait.data, wait.until_ms) == (DataCategory.REPORTS, HOUR_MS + 1)
-    assert wait.reason == "the limit of 2400 events a day for state and telemetry is used up"
+    assert wait.reason == "daily limit of 2400 events reached for state and telemetry"
     assert waiting(budget, HOUR_MS - 1) == {DataCategory.REPORTS}
     assert waiting(budget, HOUR_MS + 1) == set()
 

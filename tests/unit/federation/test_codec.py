@@ -167,7 +167,7 @@ def test_a_removed_event_has_no_aspect() -> None:
 
 
 def test_bytes_that_are_no_event_are_refused() -> None:
-    with pytest.raises(InvalidWrite, match="not a protobuf Event"):
+    with pytest.raises(InvalidWrite, match="not a valid Event message"):
         EventDecoder().decode(STREAM, 1, b"\xff\xff\xff")
 
 
@@ -232,7 +232,7 @@ def test_a_run_is_decoded_as_its_events_are_however_their_fields_are_encoded(
 def test_a_run_with_bytes_that_are_no_event_is_refused(broken: bytes) -> None:
     events = [policy_event().SerializeToString()] * 6
     events[3] = broken
-    with pytest.raises(InvalidWrite, match=r"event 12 of .* is not a protobuf Event"):
+    with pytest.raises(InvalidWrite, match=r"event 12 of .* is not a valid Event message"):
         EventDecoder().decode_run(STREAM, run_of(events), events)
 
 

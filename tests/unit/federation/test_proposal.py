@@ -128,7 +128,7 @@ def test_overlay_shows_siblings_that_moved_events_make(region: MemoryController)
 
 def test_event_that_is_too_large_is_refused_and_leaves_nothing(region: MemoryController) -> None:
     proposal = proposal_of(region)
-    with pytest.raises(InvalidWrite, match="at most"):
+    with pytest.raises(InvalidWrite, match="too large"):
         put(proposal, POLICY, policy("x" * MAX_EVENT_BYTES))
     assert proposal.empty
     assert put(proposal, POLICY, policy()).sequence == 1

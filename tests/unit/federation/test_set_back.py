@@ -268,7 +268,7 @@ def test_a_child_must_prove_what_its_parent_is_to_have_forgotten(
         key_id=root.signer.key_id,
         signature=region.signer.sign(b"anything"),
     )
-    with pytest.raises(PeerError, match="was not sealed here"):
+    with pytest.raises(PeerError, match="was not signed by this controller"):
         read_on(search, root.read, sync_pb2.ForkFound(seals=[forged]))
 
 

@@ -102,12 +102,12 @@ def test_transfers_that_make_no_sense_are_refused() -> None:
         ask("nowhere", region.name)
     with pytest.raises(NotFound):
         ask("region-a", "stranger")
-    with pytest.raises(InvalidWrite, match="neither region-a nor above it"):
+    with pytest.raises(InvalidWrite, match="neither region-a nor one of its ancestors"):
         ask("region-a", zone.name)
     with pytest.raises(InvalidWrite, match="reason"):
         ask("region-a", top.name, force=True)
     with pytest.raises(WrongState, match="already"):
         ask("region-a", region.name)
     begin(top, top.name)
-    with pytest.raises(WrongState, match="waits for the release"):
+    with pytest.raises(WrongState, match="already waiting for .* to release"):
         ask("region-a", top.name)

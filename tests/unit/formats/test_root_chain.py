@@ -58,7 +58,7 @@ def test_only_the_root_at_the_end_names_the_next_one() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
     with pytest.raises(RootFileRefused, match="the chain ends with root " + raw(SECOND).hex()):
         extend_chain(once.successions, GENESIS, FIRST, THIRD)
-    with pytest.raises(RootFileRefused, match="did not sign"):
+    with pytest.raises(RootFileRefused, match="missing a valid signature"):
         extend_chain([], GENESIS, SECOND, THIRD)
     with pytest.raises(RootFileRefused, match="ROOT_RETURNS"):
         extend_chain(once.successions, GENESIS, SECOND, FIRST)

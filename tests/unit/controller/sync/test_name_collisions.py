@@ -263,7 +263,7 @@ async def test_a_second_node_with_an_id_takes_nothing_from_the_first_however_oft
         [item] = await items(place, 1)
         assert (item.domain, item.resource) == ("sub", "nodes/gw-1")
     await items(b, 0)
-    with pytest.raises(grpc.aio.AioRpcError, match="another node with the id"):
+    with pytest.raises(grpc.aio.AioRpcError, match="a different node with the same ID"):
         await call(root, "MoveNode", name="nodes/gw-1", domain="a")
     assert any(nodes_in(root.replica.state, "sub")), (
         "the domain is not empty, and cannot be deleted"

@@ -168,7 +168,7 @@ async def test_an_empty_frame_of_runs_ends_the_session(childless: Tree) -> None:
     await child.send(runs=sync_pb2.Runs())
     goodbye = await child.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
-    assert "without runs" in goodbye.message
+    assert "empty event frame" in goodbye.message
 
 
 async def test_a_quarantined_run_holds_up_its_own_stream_only(childless: Tree) -> None:

@@ -256,7 +256,7 @@ async def test_a_zone_that_comes_back_is_told_why_and_keeps_what_it_wrote(tree: 
 
     await until(lambda: "was retired" in zone.links.peers()[0].last_error, "the refusal")
     told = (await shows(zone, "DOMAIN_RETIRED", "CONTROLLER_DISCONNECTED"))["DOMAIN_RETIRED"]
-    assert "by user:alice (closed); region-control has received nothing of it since 2" in told
+    assert "by user:alice (closed); region-control has received no events from it since 2" in told
     assert zone.knows("zone", "meanwhile")
     assert await nodes(zone) == ["n1"]
     assert not region.knows("zone", "meanwhile")
@@ -305,7 +305,7 @@ async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(
         await region.api.register_child(region.unregistered.pop(), ALICE)
     await newcomer.start()
 
-    assert "needs a new one" in (await shows(newcomer, "DOMAIN_RETIRED"))["DOMAIN_RETIRED"]
+    assert "needs a new ID" in (await shows(newcomer, "DOMAIN_RETIRED"))["DOMAIN_RETIRED"]
     assert not region.state.keys.knows(newcomer.name, newcomer.signer.key_id)
 
 

@@ -168,11 +168,11 @@ async def test_what_cannot_be_transferred_is_refused_with_the_reason(tree: Tree)
         await tree.top.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
     with pytest.raises(NotFound, match="no authority record"):
         await call(transfer("region-a-control", "nowhere"), as_caller())
-    with pytest.raises(NotFound, match="no key was granted"):
+    with pytest.raises(NotFound, match="has not been granted a key"):
         await call(transfer("stranger"), as_caller())
-    with pytest.raises(WrongState, match="master-of-record of edge-zone-a1 already"):
+    with pytest.raises(WrongState, match="already the master-of-record of edge-zone-a1"):
         await call(transfer("edge-zone-a1-control"), as_caller())
-    with pytest.raises(InvalidWrite, match="neither region-a nor above it"):
+    with pytest.raises(InvalidWrite, match="neither region-a nor one of its ancestors"):
         await tree.top.api.transfer_authority(
             transfer("edge-zone-a1-control", "region-a"), as_caller()
         )

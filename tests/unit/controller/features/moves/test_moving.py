@@ -257,7 +257,9 @@ async def test_a_zone_that_cannot_reach_the_new_parent_works_on_and_the_move_can
 
     await call(root, "StartMove", **MOVE)
     await move_when(root, "COPIED")
-    assert "only until zone-b exists" in await refusal(root, "CancelMove", domain="zone")
+    assert "only before its successor domain zone-b is created" in await refusal(
+        root, "CancelMove", domain="zone"
+    )
 
 
 async def test_rights_in_both_regions_are_not_enough(tree: Tree) -> None:

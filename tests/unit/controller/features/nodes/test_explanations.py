@@ -206,7 +206,7 @@ async def test_policy_in_force_is_explained_by_the_report_and_the_policy_to_foll
     [
         ({"stamp": 1, "last_write_wins": False}, {"stamp": 2, "unconfirmed": True}, "master-wins"),
         ({"stamp": 2}, {"stamp": 1}, "written later"),
-        ({"stamp": 2}, {"stamp": 2}, "at the same time"),
+        ({"stamp": 2}, {"stamp": 2}, "the timestamps are equal"),
     ],
 )
 async def test_of_a_losing_value_the_one_reason_is_told(
