@@ -19,7 +19,8 @@ from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.root_succession import genesis_message, sign_succession
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -105,7 +106,7 @@ class MemoryController:
         self.now_ms = START_MS
         self.commits: list[event_pb2.Commit] = []
         self.root_signer = root_signer
-        self.last_applied: Applied | None = None
+        self.last_applied: AppliedCommit | None = None
 
     @property
     def name(self) -> str:
@@ -159,7 +160,7 @@ class MemoryController:
     def receive(self, peer: str, run: event_pb2.Run) -> None:
         """Receives one run."""
         receipt = self.submit(lambda proposal: proposal.receive(peer, run))
-        assert receipt in (Receipt.TAKEN, Receipt.REPEATED), receipt
+        assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
 
     def write_policy(
         self, domain: str, version: str, *, subject: str = "policies/p1", **claims: Any

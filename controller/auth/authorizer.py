@@ -23,7 +23,8 @@ from controller.auth.scope import (
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import forwarded_from
 from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS, RETIREMENT
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 
 #: Maximum number of domains or roles listed in an error message.
 MAX_LISTED_DOMAINS = 5
@@ -69,7 +70,7 @@ class Authorizer:
         self.version = 0
         self._grants: Grants | None = None
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Drops the cached grants if a commit changed role bindings or the domain tree."""
         if applied.of(*GRANTING_ASPECTS) or any(
             key.subject.startswith("bindings/") for key in applied.of(EXISTENCE)

@@ -38,8 +38,9 @@ from controller.fleet.trust import (
 )
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
+from federation.state.applied import AppliedCommit
 from federation.state.retirement import retirement_message
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 from souverix.trust.certificates import (
     check_issued,
     fingerprint,
@@ -428,7 +429,7 @@ class CertificateAuthenticator:
         self._ca_chains.clear()
         self._recheck_calls()
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
         if applied.of(CERTIFICATE_AUTHORITY):
             self.recheck()

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import audit_pb2
 
@@ -53,7 +54,7 @@ class PendingAudit:
         self.unaudited: dict[UnauditedGroup, UnauditedCount] = {}
         self._state = state
 
-    def record_commit(self, applied: Applied) -> None:
+    def record_commit(self, applied: AppliedCommit) -> None:
         """Updates the counts after a commit.
 
         Late writes are only counted by the domain's master-of-record, which is responsible for auditing them.

@@ -61,7 +61,8 @@ from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
 from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
@@ -196,7 +197,7 @@ class Dispatcher:
         deliverer.committed()
         return deliverer
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         """Queues a commit's commands and cancellations, and requests a rebuild if the served domains have changed."""
         if applied.authority_changed:
             controller = self._replica.config.controller.id

@@ -20,7 +20,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import SlicedScan
 from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT, TPM_BINDING
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 
 Request = nodelink_pb2.ConnectRequest
@@ -107,7 +107,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if authenticator and client and (cause := authenticator.refusal_reason(client)):
             _close_for_invalid_certificate(link, cause)
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         """Closes the links of nodes that a commit has moved, deleted, re-keyed or assigned to another controller."""
         for binding in applied.of(TPM_BINDING):
             if (link := self.links.get(binding.subject.partition("/")[2])) is not None:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager
 
 from controller.errors.exceptions import SlowWatcher
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 
 #: Maximum number of commits that a watcher may fall behind: two seconds at 1,000 commits per second. A watcher that
 #: exceeds this must resume from its last token.
@@ -18,23 +18,23 @@ class Subscription:
     """One watcher's queue of applied commits."""
 
     def __init__(self) -> None:
-        self._queue: asyncio.Queue[Applied] = asyncio.Queue(MAX_LAG_COMMITS)
+        self._queue: asyncio.Queue[AppliedCommit] = asyncio.Queue(MAX_LAG_COMMITS)
         self._dropped = False
 
-    def offer(self, applied: Applied) -> None:
+    def offer(self, applied: AppliedCommit) -> None:
         """Queues a commit, or drops the subscription if its queue is full."""
         try:
             self._queue.put_nowait(applied)
         except asyncio.QueueFull:
             self._dropped = True
 
-    async def commits(self) -> AsyncGenerator[Applied, None]:
+    async def commits(self) -> AsyncGenerator[AppliedCommit, None]:
         """Yields all commits since the subscription started, in order. Raises `SlowWatcher` after a queue overflow."""
         while True:
             self._raise_if_dropped()
             yield await self._queue.get()
 
-    async def next(self, timeout_s: float) -> Applied | None:
+    async def next(self, timeout_s: float) -> AppliedCommit | None:
         """Returns the next commit, or None after `timeout_s`. Raises `SlowWatcher` after a queue overflow."""
         self._raise_if_dropped()
         try:
@@ -59,22 +59,22 @@ class Changes:
         self._subscriptions: set[Subscription] = set()
         self._view_subscriptions: set[Subscription] = set()
         #: Listeners run in registration order, so a listener may depend on earlier listeners.
-        self._listeners: dict[Callable[[Applied], None], None] = {}
+        self._listeners: dict[Callable[[AppliedCommit], None], None] = {}
 
-    def publish(self, applied: Applied) -> None:
+    def publish(self, applied: AppliedCommit) -> None:
         """Sends a commit to all watchers and listeners."""
         for listener in self._listeners:
             listener(applied)
         for subscription in self._subscriptions:
             subscription.offer(applied)
 
-    def recomputed(self, applied: Applied) -> None:
+    def recomputed(self, applied: AppliedCommit) -> None:
         """Publishes keys whose computed value changed without a commit. Only `views` subscriptions receive them."""
         for subscription in self._view_subscriptions:
             subscription.offer(applied)
 
     @contextmanager
-    def listen(self, listener: Callable[[Applied], None]) -> Iterator[None]:
+    def listen(self, listener: Callable[[AppliedCommit], None]) -> Iterator[None]:
         """Calls `listener` for every commit until the block exits.
 
         The listener must be fast, must not raise, and must not add or remove listeners.

@@ -8,7 +8,8 @@ from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, declared_edge, 
 from controller.fleet.facts import resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 
 _PREFIX = f"{RELATIONSHIPS}/"
 
@@ -33,7 +34,7 @@ class GraphIndex:
         self._changed.clear()
         return self._edges
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         if applied.of(RETIREMENT):
             self._edges = None
         if self._edges is not None:

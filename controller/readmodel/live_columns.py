@@ -69,8 +69,9 @@ from federation.events.aspects import (
 )
 from federation.events.codec import aspect_by_name
 from federation.events.identifiers import Aspect, Key
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2
 
 _log = logging.getLogger(__name__)
@@ -440,7 +441,7 @@ class LiveColumns:
         if changed:
             computed = aspect_by_name("drift")  # A synthetic aspect that no event writes.
             keys = [Key("", subject, computed) for subject in changed]
-            self._changes.recomputed(Applied(self._state.next_offset - 1, keys))
+            self._changes.recomputed(AppliedCommit(self._state.next_offset - 1, keys))
 
     def _read(self, subjects: Iterable[str]) -> list[str]:
         """Reads nodes in full and returns the subjects whose rows changed. Evicted nodes are not cached in memory."""
@@ -495,7 +496,7 @@ class LiveColumns:
             supply_policy.mode(domain) == enforce for domain in self._state.authority.records
         )
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         if applied.authority_changed:
             self._forget_tree()
             self.domain_inputs.forget()

@@ -11,7 +11,8 @@ from controller.fleet.revocation.nodes import revoked_principals
 from controller.fleet.trust_score import ConcernEvaluator, compute_trust_score
 from controller.readmodel.columns import READ, Column, NodeColumns, Rows
 from federation.events.aspects import EXISTENCE, REVOCATION
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.trust.identity import Kind
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 
@@ -71,7 +72,7 @@ def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState)
 
 
 def invalidate_trust_after_commit(
-    columns: NodeColumns, state: FederationState, applied: Applied
+    columns: NodeColumns, state: FederationState, applied: AppliedCommit
 ) -> None:
     """Marks rows as stale if a commit's revocations, TPM list entries or TPM manufacturers may affect them."""
     changed_domains = set()

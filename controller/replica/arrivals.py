@@ -10,7 +10,8 @@ from google.protobuf.message import Message
 
 from controller.readmodel.changes import Changes
 from federation.events.identifiers import LANES, Lane, Origin, StreamId
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.v1 import receipt_pb2
 
 #: Maximum time to wait for the events. They normally arrive within tens of milliseconds of the receipt. A longer delay
@@ -52,7 +53,7 @@ class WriteArrivalWaiter:
             return True
         arrived = asyncio.Event()
 
-        def on_applied(_: Applied) -> None:
+        def on_applied(_: AppliedCommit) -> None:
             if self._are_applied(positions):
                 arrived.set()
 

@@ -41,7 +41,8 @@ from federation.events.chain import Signer
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import OFF, Telemetry
@@ -135,7 +136,7 @@ class Journal:
         identity: Identity,
         signer: Signer,
         replica: str,
-        on_applied: Callable[[Applied, event_pb2.Commit, int], RebuildRequired | None],
+        on_applied: Callable[[AppliedCommit, event_pb2.Commit, int], RebuildRequired | None],
         telemetry: Telemetry = OFF,
         parent_ms: Callable[[], int | None] = lambda: None,
     ) -> None:

@@ -24,7 +24,7 @@ from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
@@ -65,7 +65,7 @@ class Reconciler(ABC, Generic[K]):
     def begin(self) -> None:
         """Enqueues the initial keys when this replica becomes the leader."""
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Enqueues the keys affected by a commit. Runs synchronously on the commit path, so it must be fast."""
 
     @abstractmethod

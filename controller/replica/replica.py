@@ -66,8 +66,9 @@ from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.keys import KEY_SUPERSEDED
+from federation.state.applied import AppliedCommit
 from federation.state.moves import PAUSE_REASONS
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 from federation.writes.membership_copies import MembershipCopies
 from souverix.internal.v1 import event_pb2
 from souverix.tasks import restart_on_failure, spawn
@@ -356,7 +357,7 @@ class Replica:
         await self.store.wait_for_writer()
 
     def _applied(
-        self, applied: Applied, commit: event_pb2.Commit, size: int, head: Head
+        self, applied: AppliedCommit, commit: event_pb2.Commit, size: int, head: Head
     ) -> RebuildRequired | None:
         """Updates all derived state for an applied commit.
 

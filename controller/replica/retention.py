@@ -33,7 +33,7 @@ from controller.replica.replica import Replica
 from controller.replica.shortening import PruningJob, RetentionCutoff
 from controller.scheduling.steady_clock import PacedClock, boot_clock_ms
 from federation.state.state import FederationState
-from federation.storage.retention import can_compact
+from federation.storage.retention import can_prune_stream
 from souverix.internal.v1 import event_pb2
 
 if TYPE_CHECKING:
@@ -255,7 +255,7 @@ class ArchivePruner:
             [
                 (stream.domain, *stream.origin, int(stream.lane))
                 for stream in state.streams
-                if stream.domain in cutoffs and can_compact(state, own_domain, stream)
+                if stream.domain in cutoffs and can_prune_stream(state, own_domain, stream)
             ],
             cutoffs,
         )

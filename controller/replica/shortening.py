@@ -19,7 +19,7 @@ from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import SEGMENT_BYTES, Segment, build_pruned_segment
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Lane, Origin, StreamId
-from federation.storage.retention import SupersededEventFinder, compact_commits
+from federation.storage.retention import SupersededEventFinder, prune_commits
 from souverix.internal.v1 import aspect_pb2, event_pb2
 
 #: Run at the lowest CPU priority.
@@ -87,7 +87,7 @@ def run_job(job: PruningJob) -> int:
     for parts, commits in _prune_and_merge(directory, segments, superseded.events):
         remaining = [
             (pruned_commit.offset, pruned_commit.SerializeToString())
-            for pruned_commit in compact_commits(commits, {})
+            for pruned_commit in prune_commits(commits, {})
         ]
         directory.write(build_pruned_segment(parts, remaining), remaining)
     return sum(map(len, superseded.events.values()))
@@ -104,7 +104,7 @@ def _prune_and_merge(
     size = 0
     for segment in segments:
         original_commits = map(event_pb2.Commit.FromString, directory.read(segment).commits)
-        remaining = compact_commits(original_commits, superseded)
+        remaining = prune_commits(original_commits, superseded)
         remaining_bytes = sum(commit.ByteSize() for commit in remaining)
         if parts and size + remaining_bytes > SEGMENT_BYTES:
             yield parts, commits

@@ -14,7 +14,8 @@ from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.readmodel.changes import Changes
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
@@ -96,7 +97,7 @@ class PositionRecorder:
         await self.replayed()
         saved_position, changed = None, asyncio.Event()
 
-        def on_commit(applied: Applied) -> None:
+        def on_commit(applied: AppliedCommit) -> None:
             if applied.authority_changed:
                 changed.set()
 

@@ -34,7 +34,7 @@ from controller.rpc.writes import write
 from federation.errors import AlreadyExists, InvalidField
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import facts_pb2
 
 M = TypeVar("M", bound=Message)
@@ -273,7 +273,7 @@ class _ResourceView(Generic[M]):
         """Returns the names of all resources ever known in the scope, in order."""
         return self._methods.candidates(self._request, self._scope)
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the resources that a commit changed."""
         kind = self._methods.kind
         for key in applied.keys:

@@ -26,8 +26,9 @@ from controller.readmodel.changes import Changes, Subscription
 from controller.rpc.paging import decode_token, encode_token, query_digest
 from federation.events.aspects import RETIREMENT
 from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.applied import AppliedCommit
 from federation.state.retirement import retirement_key
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -73,7 +74,7 @@ class WatchView(Protocol[Resource_co]):
     def items(self) -> Iterable[str]:
         """Returns all items that may be visible now, in display order."""
 
-    def touched(self, applied: Applied) -> Iterable[str]:
+    def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the items that a commit may have changed."""
 
     def keys(self, item: str) -> Iterable[Key]:

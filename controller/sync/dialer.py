@@ -24,8 +24,8 @@ from controller.sync.links import Links
 from controller.sync.log_search import search_log
 from controller.sync.pending_grants import admit_command
 from controller.sync.strategy import EffectiveSyncStrategy, effective_sync_strategy
+from federation.state.applied import AppliedCommit
 from federation.state.names import is_declined
-from federation.state.state import Applied
 from federation.sync.backoff import Backoff
 from federation.sync.effects import Close
 from federation.sync.grants import read_grant
@@ -118,7 +118,7 @@ class ParentDialer:
         is_connected = self._links.link_up(self._parent.controller)
         return [] if is_connected or self._rejection is None else [self._rejection]
 
-    def _follow_strategy(self, applied: Applied) -> None:
+    def _follow_strategy(self, applied: AppliedCommit) -> None:
         """Interrupts the current wait when the sync strategy changes, for example through a bundle import."""
         if (
             applied.authority_changed
@@ -229,7 +229,7 @@ class ParentDialer:
                 incarnation=self._replica.incarnation,
                 log_kind=config.log.kind,
                 lease_ttl_s=self._replica.lease_ttl_s,
-                keeps_values=True,
+                stores_blobs=True,
                 peer_role=PeerRole.PARENT,
                 peers={self._parent.controller: ""},
                 keep_open=strategy.keep_open,
@@ -258,7 +258,7 @@ class ParentDialer:
             signers = (*signer.store.shared.signing_keys, signer.current)
             proofs = create_proofs(signers, fingerprint(credentials.leaf))
 
-        def close_on_strategy_change(applied: Applied) -> None:
+        def close_on_strategy_change(applied: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
             if applied.authority_changed and effective_sync_strategy(self._replica) != strategy:
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")

@@ -28,7 +28,7 @@ from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.sync.effects import (
     Acknowledged,
     Close,
@@ -361,7 +361,7 @@ class SessionDriver:
             return
         streams = [stream_from_message(run.stream) for run in effect.runs]
         for stream, run, receipt in zip(streams, effect.runs, committed.value, strict=True):
-            if receipt not in (Receipt.TAKEN, Receipt.REPEATED, Receipt.GAP):
+            if receipt not in (Receipt.ACCEPTED, Receipt.DUPLICATE, Receipt.GAP):
                 self._quarantined.add(stream)
                 if receipt is Receipt.NO_SPACE:
                     self._no_room.add(stream)
@@ -408,7 +408,7 @@ class SessionDriver:
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)
 
-    def _on_applied(self, applied: Applied) -> None:
+    def _on_applied(self, applied: AppliedCommit) -> None:
         # A domain spec includes the data policy, which determines whether observations are sent.
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._tree_changed = True

@@ -107,7 +107,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 incarnation=self._replica.incarnation,
                 log_kind=config.log.kind,
                 lease_ttl_s=self._replica.lease_ttl_s,
-                keeps_values=True,
+                stores_blobs=True,
                 peer_role=PeerRole.CHILD,
                 peers=self._possible_peers(),
                 replay_limit=replay_limit,

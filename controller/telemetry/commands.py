@@ -10,7 +10,8 @@ from functools import cache
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryTarget
 from controller.fleet.commands.messages import command_subject
 from federation.events.aspects import COMMAND, DELIVERY
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import Attributes, Kind, Telemetry
@@ -38,7 +39,7 @@ class CommandTraces:
         }
         self._record("command.answer", "CONSUMER", target, result.traceparent, detail)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Records a commit's final delivery states for commands that this controller issued."""
         # A command lists all its nodes and can be large, so decode it only once per commit.
         get_traceparent = cache(self._own_traceparent)

@@ -24,11 +24,11 @@ CHAIN_TAG = b"souverix.chain.v1\0"
 SEAL_TAG = b"souverix.seal.v1\0"
 GENESIS_TAG = b"souverix.genesis.v1\0"
 
-#: Placeholder for an event that compaction has removed from a run (see `federation.storage.retention`).
+#: Placeholder for an event that pruning has removed from a run (see `federation.storage.retention`).
 REMOVED = b""
 
-#: Lanes that can be compacted. The control and audit lanes are kept in full, as proof of permissions and actions.
-COMPACTABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY})
+#: Lanes that can be pruned. The control and audit lanes are kept in full, as proof of permissions and actions.
+PRUNABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY})
 
 #: Maximum size of a locally written run. It is half of what a peer accepts, which leaves space for one more event.
 MAX_OWN_RUN_BYTES = 256 * 1024
@@ -89,14 +89,14 @@ def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
 
 
 def has_removed_events(run: event_pb2.Run) -> bool:
-    """Returns whether compaction has removed events from the run."""
-    return REMOVED in run.events and int(run.stream.lane) in COMPACTABLE_LANES
+    """Returns whether pruning has removed events from the run."""
+    return REMOVED in run.events and int(run.stream.lane) in PRUNABLE_LANES
 
 
 def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
     """Returns whether extending `chain_hash` with the run's events produces the hash in the run's seal.
 
-    A compacted run always passes, because the hashes of its removed events cannot be computed.
+    A pruned run always passes, because the hashes of its removed events cannot be computed.
     """
     return extend_chain(chain_hash, run.events) == run.seal.chain_hash or has_removed_events(run)
 

@@ -165,7 +165,7 @@ class EventDecoder:
         self._origins: dict[tuple[str, int], Origin] = {}
 
     def decode(self, stream: StreamId, sequence: int, raw: bytes) -> Write | None:
-        """Decodes one event. Returns None for a compacted event, or for an unknown event type in the audit lane.
+        """Decodes one event. Returns None for a pruned event, or for an unknown event type in the audit lane.
 
         Raises:
             InvalidWrite: If the bytes are not an event, or the event's aspect belongs in another lane.
@@ -298,14 +298,14 @@ def aspect_by_name(name: str) -> Aspect:
 
 
 def event_aspect(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
-    """Returns an event's aspect, or None for a compacted event or an unknown event type in the audit lane.
+    """Returns an event's aspect, or None for a pruned event or an unknown event type in the audit lane.
 
     Raises:
         InvalidWrite: If the aspect belongs in another lane.
     """
     name = event.WhichOneof("body")
     if name is None:
-        # A compacted event (see `federation.storage.retention`) is empty, so it also has no subject.
+        # A pruned event (see `federation.storage.retention`) is empty, so it also has no subject.
         return UNKNOWN_ASPECTS.get(stream.lane) if event.subject else None
     aspect = ASPECTS[name]
     if aspect.lane is not stream.lane:

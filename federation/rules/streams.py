@@ -35,7 +35,7 @@ class ReceivedRun(NamedTuple):
         return self.seal.sequence - len(self.writes) + 1
 
     def kinds(self) -> dict[str, int]:
-        """Counts the events by backlog kind. Compacted and invalid events are counted as messages."""
+        """Counts the events by backlog kind. Pruned and invalid events are counted as messages."""
         aspects = [write.aspect for write in self.writes if write]
         kinds = {"message": len(self.writes) - len(aspects)}
         for aspect in set(aspects):
@@ -43,9 +43,9 @@ class ReceivedRun(NamedTuple):
             kinds[kind] = kinds.get(kind, 0) + aspects.count(aspect)
         return kinds
 
-    def with_events(self, events: Sequence[bytes], follows: bytes) -> ReceivedRun:
+    def with_events(self, events: Sequence[bytes], previous_hash: bytes) -> ReceivedRun:
         """Returns a copy that carries the serialized events and preceding chain hash, so that it can be rechecked."""
-        return self._replace(events=tuple(events), follows=follows)
+        return self._replace(events=tuple(events), follows=previous_hash)
 
 
 @dataclass(slots=True)
@@ -94,8 +94,8 @@ class StreamState:
     def chain_hash_at(self, sequence: int, claimed: bytes) -> bytes | None:
         """Returns the chain hash after event `sequence`, or None if it cannot be determined from memory.
 
-        Only the last received event and the waiting events are available. If compaction makes the hash impossible to
-        compute, `claimed` is trusted, because only old events of undisputed streams are compacted.
+        Only the last received event and the waiting events are available. If pruning makes the hash impossible to
+        compute, `claimed` is trusted, because only old events of undisputed streams are pruned.
         """
         if sequence == self.received:
             return self.chain_hash

@@ -47,8 +47,8 @@ class RequestOutcome(NamedTuple):
 class IdempotencyCache:
     """The outcomes of the most recent requests, by principal and request ID. Each entry uses about 200 bytes."""
 
-    def __init__(self, bound: int = MAX_CACHED_REQUESTS) -> None:
-        self._bound = bound
+    def __init__(self, capacity: int = MAX_CACHED_REQUESTS) -> None:
+        self._bound = capacity
         self._outcomes: dict[bytes, bytes] = {}
         self._order: deque[bytes] = deque()
         self._places: list[_Location] = []

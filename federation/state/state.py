@@ -52,8 +52,7 @@ from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState, decode_run
 from federation.rules.truncation import ReappendQueue, parse_truncations
 from federation.rules.validity import ValidityChecker
-from federation.state.applied import TRANSITION_ASPECTS, RecentAudits, as_audit_item
-from federation.state.applied import AppliedCommit as Applied
+from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, RecentAudits, as_audit_item
 from federation.state.applied import AuditItem as AuditItem
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
@@ -242,7 +241,7 @@ class FederationState:
         offset: int,
         commit: event_pb2.Commit,
         prepared: dict[tuple[StreamId, int], ReceivedRun] | None = None,
-    ) -> Applied:
+    ) -> AppliedCommit:
         """Applies the commit at `offset` and returns the resulting changes.
 
         `prepared` can supply runs that are already decoded, keyed by (stream, first sequence number).
@@ -254,7 +253,7 @@ class FederationState:
             raise CorruptLog(
                 f"event log is corrupt: expected commit {self.next_offset}, got commit {offset}"
             )
-        applied = Applied(offset)
+        applied = AppliedCommit(offset)
         if commit.clock < self.clock:
             self.timestamp_caps.note_clock_set_back(self.own_streams(), commit)
         self.clock = commit.clock
@@ -284,7 +283,7 @@ class FederationState:
         self.next_offset = offset + 1
         return applied
 
-    def _repair(self, commit: event_pb2.Commit, applied: Applied) -> None:
+    def _repair(self, commit: event_pb2.Commit, applied: AppliedCommit) -> None:
         repair = commit.repair
         if repair.truncations:
             self.validity.truncate(parse_truncations(commit))
@@ -300,7 +299,7 @@ class FederationState:
         run: event_pb2.Run,
         received_run: ReceivedRun,
         commit: event_pb2.Commit,
-        applied: Applied,
+        applied: AppliedCommit,
     ) -> None:
         offset = applied.offset
         state = self.streams.get(stream)
@@ -343,11 +342,11 @@ class FederationState:
                 self._progress.advance(blocked, self.streams[blocked], applied, merges)
 
     def _merge_plain(
-        self, stream: StreamId, writes: Iterable[Write], applied: Applied
+        self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
     ) -> Iterator[Write]:
         return merge_plain(self, stream, writes, applied)
 
-    def _merge(self, stream: StreamId, write: Write, applied: Applied) -> None:
+    def _merge(self, stream: StreamId, write: Write, applied: AppliedCommit) -> None:
         domain, subject, aspect = stream.domain, write.subject, write.aspect
         if aspect == AUDIT:
             item = as_audit_item((stream, write.sequence, write.raw))
@@ -402,7 +401,7 @@ class FederationState:
             applied.keys += self.confirmations.record_confirmation(stream.domain, write.body())
 
     def _note_covered(
-        self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied: Applied
+        self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied: AppliedCommit
     ) -> None:
         """Handles a write that is already superseded when it arrives.
 
@@ -416,7 +415,7 @@ class FederationState:
         if write.aspect in ACCUMULATING_ASPECTS:
             self._control(stream, key, write, applied)
 
-    def _note_superseded(self, key: Key, write: Write, applied: Applied) -> None:
+    def _note_superseded(self, key: Key, write: Write, applied: AppliedCommit) -> None:
         """Reports `write` if a former master-of-record made it after the successor's tenure started.
 
         Writes made before the transfer are legitimate, however late they arrive.
@@ -439,7 +438,7 @@ class FederationState:
         stream = self.streams.get(StreamId(key.domain, dot.origin, lane))
         return stream is not None and dot.sequence <= stream.applied
 
-    def _control(self, stream: StreamId, key: Key, write: Write, applied: Applied) -> None:
+    def _control(self, stream: StreamId, key: Key, write: Write, applied: AppliedCommit) -> None:
         """Applies a control record's side effects on authority, signing keys and validity.
 
         Blocked streams are rechecked only after the current run, because the record's own stream may be among them.
@@ -494,7 +493,7 @@ class FederationState:
         if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decision_stream(body), body.chain_hash)
 
-    def _put_authority(self, key: Key, applied: Applied) -> None:
+    def _put_authority(self, key: Key, applied: AppliedCommit) -> None:
         for write in self.siblings(key):
             self.authority.note_term(write.body())
         winner = self.winner(key)
@@ -509,7 +508,7 @@ class FederationState:
             if self.authority.is_within(open_key.domain, record.domain):
                 applied.keys.append(open_key)
 
-    def _recheck_winners(self, capped_stream: StreamId, applied: Applied) -> None:
+    def _recheck_winners(self, capped_stream: StreamId, applied: AppliedCommit) -> None:
         """Re-evaluates conflicts after a new timestamp cap, which can change winners, including authority records."""
         for key in self.conflicts.open_keys:
             if key.domain == capped_stream.domain and key.aspect.lane is capped_stream.lane:

@@ -1,1 +1,1 @@
-"""Persistence for the replicated state: checkpoints and log compaction."""
+"""Persistence for the replicated state: checkpoints and log pruning."""

@@ -1,7 +1,7 @@
-"""Compacts the event log by removing events that were superseded before the retention cutoff.
+"""Prunes the event log by removing events that were superseded before the retention cutoff.
 
-Invariant: compaction keeps every value that was current at any time since the cutoff, and every control and audit
-event. Replaying a compacted log therefore produces the same current values, and a peer that was offline for longer than
+Invariant: pruning keeps every value that was current at any time since the cutoff, and every control and audit
+event. Replaying a pruned log therefore produces the same current values, and a peer that was offline for longer than
 the retention period still catches up.
 
 For example, with four writes to one key and the cutoff on day 10:
@@ -13,7 +13,7 @@ For example, with four writes to one key and the cutoff on day 10:
     4      15   kept: the current value
 
 A removed event leaves an empty placeholder in its run, so sequence numbers do not change. Its hash can no longer be
-computed, however, so a receiver can verify a compacted run's seal but must trust the sender for the remaining events.
+computed, however, so a receiver can verify a pruned run's seal but must trust the sender for the remaining events.
 `federation.writes.receipt` restricts who may send such runs.
 
 The approach resembles Kafka's log compaction, which also keeps the latest value per key and preserves offsets. The
@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import COMPACTABLE_LANES, REMOVED
+from federation.events.chain import PRUNABLE_LANES, REMOVED
 from federation.events.codec import event_aspect, stream_from_message
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.state.state import FederationState
@@ -41,17 +41,17 @@ MAX_JOINED_EVENTS = 50_000
 IsExpired = Callable[[StreamId, event_pb2.Event, Aspect, int], bool]
 
 
-def can_compact(state: FederationState, own_domain: str, stream: StreamId) -> bool:
-    """Returns whether a stream can be compacted.
+def can_prune_stream(state: FederationState, own_domain: str, stream: StreamId) -> bool:
+    """Returns whether a stream can be pruned.
 
     The stream must be fully applied, and unaffected by revocations, decisions and truncations. Streams of ancestor
-    domains are never compacted, because upstream controllers would reject the compacted runs (see
+    domains are never pruned, because upstream controllers would reject the pruned runs (see
     `federation.writes.receipt`).
     """
     stream_state, validity = state.streams.get(stream), state.validity
     return (
         stream_state is not None
-        and stream.lane in COMPACTABLE_LANES
+        and stream.lane in PRUNABLE_LANES
         and state.authority.is_within(stream.domain, own_domain)
         and stream_state.applied == stream_state.received
         and not stream_state.skipped
@@ -61,14 +61,14 @@ def can_compact(state: FederationState, own_domain: str, stream: StreamId) -> bo
 
 
 class SupersededEventFinder:
-    """Finds the events that compaction can remove from a range of commits.
+    """Finds the events that pruning can remove from a range of commits.
 
     Scan the commits from newest to oldest. An event is removable only if the event that superseded it has also expired,
     which preserves every value that was current since the cutoff.
     """
 
-    def __init__(self, is_compactable: Callable[[StreamId], bool], is_expired: IsExpired) -> None:
-        self._may_shorten = is_compactable
+    def __init__(self, is_prunable: Callable[[StreamId], bool], is_expired: IsExpired) -> None:
+        self._may_shorten = is_prunable
         self._is_old = is_expired
         #: For each (domain, subject, aspect, origin), the highest sequence number superseded by an expired event.
         self._seen: dict[tuple[str, str, Aspect, Origin], int] = {}
@@ -111,33 +111,33 @@ class SupersededEventFinder:
                     seen[register] = dot.sequence
 
 
-def compact_commits(
+def prune_commits(
     commits: Iterable[event_pb2.Commit], superseded: Mapping[StreamId, Collection[int]]
 ) -> list[event_pb2.Commit]:
     """Returns consecutive commits with the `superseded` events (sequence numbers by stream) removed.
 
-    A run that becomes empty is joined to the stream's next run if that run is also compacted, so a commit may end up
+    A run that becomes empty is joined to the stream's next run if that run is also pruned, so a commit may end up
     with no runs. Retained events stay in their original commits.
     """
-    compacted_commits: list[tuple[event_pb2.Commit, list[event_pb2.Run | None]]] = []
+    pruned_commits: list[tuple[event_pb2.Commit, list[event_pb2.Run | None]]] = []
     #: The location (run list and index) of each stream's latest run, if that run is now empty.
     empty_runs: dict[StreamId, tuple[list[event_pb2.Run | None], int]] = {}
     for commit in commits:
         runs: list[event_pb2.Run | None] = []
         for run in commit.runs:
             stream = stream_from_message(run.stream)
-            compacted_run = _remove_events(run, superseded.get(stream, ()))
+            pruned_run = _remove_events(run, superseded.get(stream, ()))
             empty_location = empty_runs.pop(stream, None)
             if empty_location is not None:
                 earlier_runs, index = empty_location
-                joined = _join_runs(earlier_runs[index], compacted_run)
+                joined = _join_runs(earlier_runs[index], pruned_run)
                 if joined is not None:
-                    earlier_runs[index], compacted_run = None, joined
-            if not any(compacted_run.events):
+                    earlier_runs[index], pruned_run = None, joined
+            if not any(pruned_run.events):
                 empty_runs[stream] = runs, len(runs)
-            runs.append(compacted_run)
-        compacted_commits.append((commit, runs))
-    return [_with_runs(commit, runs) for commit, runs in compacted_commits]
+            runs.append(pruned_run)
+        pruned_commits.append((commit, runs))
+    return [_with_runs(commit, runs) for commit, runs in pruned_commits]
 
 
 def _remove_events(run: event_pb2.Run, superseded: Collection[int]) -> event_pb2.Run:

@@ -7,7 +7,7 @@ event is stored and applied immediately, but is acknowledged only when the blob'
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
@@ -16,8 +16,65 @@ from federation.sync.comparison import POSITIONS_PER_FRAME
 from federation.sync.lag import RateMeter, SyncDebt, compute_sync_debt
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
-from federation.sync.pending_acknowledgements import PendingAcknowledgements
 from souverix.internal.v1 import sync_pb2
+
+#: Maximum missing chunks tracked per session. At 128 KiB each, this is twice the size of a controller's blob store.
+MAX_CHUNKS = 65_536
+
+
+class PendingAcknowledgements:
+    """Delays the acknowledgement of received events until their blob chunks have arrived.
+
+    `known` is false until the events received before this session have been checked for missing chunks.
+    """
+
+    def __init__(self, *, known: bool) -> None:
+        self.known = known
+        #: The events waiting for each missing chunk.
+        self._waiting: dict[Hashable, set[tuple[StreamId, int]]] = {}
+        #: The number of missing chunks, by stream and sequence number.
+        self._events: dict[StreamId, dict[int, int]] = {}
+        #: Each stream's first event that exceeded `MAX_CHUNKS`. This session acknowledges only earlier events.
+        self._overflow: dict[StreamId, int] = {}
+
+    def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
+        """Delays the acknowledgement of an event, and of all later ones, until `chunks` are resolved."""
+        for chunk in chunks:
+            events = self._waiting.get(chunk)
+            if events is None:
+                if len(self._waiting) >= MAX_CHUNKS:
+                    first = self._overflow.get(stream, sequence)
+                    self._overflow[stream] = min(first, sequence)
+                    return
+                events = self._waiting[chunk] = set()
+            if (stream, sequence) not in events:
+                events.add((stream, sequence))
+                missing = self._events.setdefault(stream, {})
+                missing[sequence] = missing.get(sequence, 0) + 1
+
+    def settle(self, chunk: Hashable) -> set[StreamId]:
+        """Stops waiting for a chunk that has arrived or is lost. Returns the streams with an unblocked event."""
+        unblocked_streams = set()
+        for stream, sequence in self._waiting.pop(chunk, ()):
+            missing = self._events[stream]
+            missing[sequence] -= 1
+            if missing[sequence] == 0:
+                del missing[sequence]
+                unblocked_streams.add(stream)
+            if not missing:
+                del self._events[stream]
+        return unblocked_streams
+
+    def durable(self, stream: StreamId, received: int) -> int:
+        """Returns the last sequence number that can be acknowledged in a stream received up to `received`."""
+        if stream.lane is not Lane.TELEMETRY:
+            return received
+        if not self.known:
+            return 0
+        first_blocked = received + 1
+        for sequence in self._events.get(stream, ()):
+            first_blocked = min(first_blocked, sequence)
+        return min(first_blocked, self._overflow.get(stream, first_blocked)) - 1
 
 
 class Acknowledgements:
@@ -30,13 +87,13 @@ class Acknowledgements:
         scope: LinkScope,
         outbox: Outbox,
         *,
-        keeps_values: bool,
+        stores_blobs: bool,
     ) -> None:
         #: Last event of each stream that the peer has acknowledged.
         self.acked: dict[StreamId, int] = {}
         #: The acknowledged control streams, by domain.
         self._acked_control: dict[str, set[StreamId]] = {}
-        self.pending = PendingAcknowledgements(known=not keeps_values)
+        self.pending = PendingAcknowledgements(known=not stores_blobs)
         #: Revoked streams that are not sent, because they do not continue the peer's version.
         self.withheld: set[StreamId] = set()
         self._rate = RateMeter()

@@ -67,7 +67,7 @@ class PeerPosition(NamedTuple):
 
     stream: StreamId
     sequence: int
-    #: Empty if compaction prevents the peer from computing the hash.
+    #: Empty if pruning prevents the peer from computing the hash.
     chain_hash: bytes
     stamp: int = 0
 
@@ -118,7 +118,7 @@ def chain_hash_at(
 ) -> LogQuery[bytes | None]:
     """Returns a stream's chain hash after event `sequence`.
 
-    Returns None if the event is not in the log, or if compaction makes the hash impossible to compute.
+    Returns None if the event is not in the log, or if pruning makes the hash impossible to compute.
     """
     if sequence == 0:
         return chain_start(stream)
@@ -140,7 +140,7 @@ def chain_hash_at(
 def has_position(state: FederationState, position: PeerPosition) -> LogQuery[bool]:
     """Returns whether the local log matches the peer's version of a stream up to `position`.
 
-    If compaction has made either chain hash unavailable, timestamps are compared instead. Events written after a
+    If pruning has made either chain hash unavailable, timestamps are compared instead. Events written after a
     rollback are newer than the events that previously had the same sequence numbers.
     """
     stream, sequence, peer_hash, stamp = position
@@ -212,7 +212,7 @@ def _last_seal(state: FederationState, stream: StreamId) -> LogQuery[event_pb2.S
 
 
 def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Run]:
-    """Reads the run that contains an event. Compaction may have moved it to a later commit than the indexed one."""
+    """Reads the run that contains an event. Pruning may have moved it to a later commit than the indexed one."""
     offset = index.offset_holding(sequence)
     while True:
         commit = yield offset
@@ -397,7 +397,7 @@ def _fetch_revoked(
 ) -> PeerQuery[bool]:
     """Fetches the peer's events that follow `after`, and returns whether they match the revocation's chain hash.
 
-    If `adopt_into` is given, the runs are also stored. A compacted version never matches, because it could be verified
+    If `adopt_into` is given, the runs are also stored. A pruned version never matches, because it could be verified
     only by the revoked key's seal.
     """
     chain_hash = yield from chain_hash_at(state, stream, after)
@@ -547,7 +547,7 @@ def plan_parent_truncations(
 
 
 def _round_to_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[int]:
-    """Returns `sequence` if a stored run ends there, or the previous run's end if compaction joined the run."""
+    """Returns `sequence` if a stored run ends there, or the previous run's end if pruning joined the run."""
     if not sequence:
         return 0
     run = yield from read_run(state.streams[stream].index, stream, sequence)

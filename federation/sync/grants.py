@@ -134,7 +134,7 @@ def admit(proposal: Proposal, grant: Grant) -> None:
     if reason := admission_blocker(proposal.state, grant):
         raise GrantRejected(f"{grant.controller} cannot be admitted: {reason}")
     for run in grant.runs:
-        if proposal.receive(grant.controller, run) not in (Receipt.TAKEN, Receipt.REPEATED):
+        if proposal.receive(grant.controller, run) not in (Receipt.ACCEPTED, Receipt.DUPLICATE):
             raise GrantRejected(
                 f"the grant of {grant.controller} conflicts with the local event log"
             )

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from federation.errors import PeerError
+from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
 from federation.sync.child_limits import (
@@ -19,11 +21,88 @@ from federation.sync.child_limits import (
     DataCategory,
 )
 from federation.sync.link_scope import LinkScope
+from federation.sync.outbox import MAX_JOINED_BYTES
+from federation.sync.settings import ReplayLimit
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 _KNOWN_CATEGORIES = frozenset(map(int, DataCategory))
 
 ArrivedRun = tuple[StreamId, event_pb2.Run]
+
+#: Maximum number of streams that a session tracks in addition to those in the log, so that a malicious peer cannot
+#: exhaust memory.
+MAX_STREAMS = 100_000
+
+#: Replay slots exist to limit CPU load. A child that has not had a full frame waiting to be processed for this long is
+#: limited by its link, so it continues without a slot.
+SLOW_LINK_AFTER_MS = 10_000
+
+
+class ReplaySlot:
+    """A child's slot among the limited number of peers that may replay a large backlog concurrently.
+
+    `events` is the backlog size from the peer's hello. `limit` is None on the connecting side.
+    """
+
+    def __init__(self, limit: ReplayLimit | None, peer: str, events: int, now_ms: int) -> None:
+        self._limit = limit
+        self._peer = peer
+        self._events = events
+        self._busy_ms = now_ms
+
+    def arrived(self, events: int, waiting_bytes: int, now_ms: int) -> None:
+        """Deducts received events from the backlog. `waiting_bytes` is the amount received but not yet durable."""
+        self._events -= events
+        if waiting_bytes >= MAX_JOINED_BYTES:
+            self._busy_ms = now_ms
+        if self._events <= 0:
+            self.end()
+
+    def tick(self, waiting_bytes: int, now_ms: int) -> None:
+        """Releases the slot if the child is limited by a slow link."""
+        if waiting_bytes < MAX_JOINED_BYTES and now_ms - self._busy_ms >= SLOW_LINK_AFTER_MS:
+            self.end()
+
+    def end(self) -> None:
+        """Releases the slot."""
+        if self._limit is not None:
+            self._limit.replayed(self._peer)
+
+
+class Inbox:
+    """Validates the event runs that the peer sends in one session."""
+
+    def __init__(self, scope: LinkScope) -> None:
+        self._scope = scope
+        self._named: set[StreamId] = set()
+
+    def take(self, runs: sync_pb2.Runs) -> list[tuple[StreamId, event_pb2.Run]]:
+        """Returns the runs in a frame, each with its stream ID.
+
+        Raises:
+            PeerError: If the peer sends a forbidden stream or too many streams.
+            InvalidWrite: If a stream ID is malformed.
+        """
+        limit = len(self._scope.state.streams) + MAX_STREAMS
+        parsed_runs = [self._resolve(run) for run in runs.runs]
+        self._named.update(stream for stream, _ in parsed_runs)
+        if len(self._named) > limit:
+            raise PeerError(f"the peer sent too many distinct streams (limit {limit})")
+        return parsed_runs
+
+    def _resolve(self, run: event_pb2.Run) -> tuple[StreamId, event_pb2.Run]:
+        stream = stream_from_message(run.stream)
+        if self._scope.is_forbidden(stream):
+            raise PeerError(f"the peer is not allowed to send events for domain {stream.domain}")
+        # Copy the run, so that unknown fields from the peer do not reach the log.
+        sanitized_run = event_pb2.Run(
+            stream=stream_to_message(stream),
+            first_sequence=run.first_sequence,
+            events=run.events[:],
+            seal=run.seal,
+            removed_stamp=run.removed_stamp,
+        )
+        return stream, sanitized_run
 
 
 class IntakeLimiter:
@@ -68,7 +147,7 @@ class IntakeLimiter:
                 new_events = run.events[
                     max(0, self._state.received(stream) + 1 - run.first_sequence) :
                 ]
-                # Do not count the empty placeholders of compacted events.
+                # Do not count the empty placeholders of pruned events.
                 self._budget.take(
                     category, len(new_events) - new_events.count(b""), sum(map(len, new_events))
                 )
@@ -110,6 +189,6 @@ def parse_throttles(credit: sync_pb2.Credit, now_ms: int) -> tuple[ChildThrottle
     )
 
 
-def throttled_lanes(waits: Iterable[ChildThrottle]) -> frozenset[Lane]:
+def throttled_lanes(throttles: Iterable[ChildThrottle]) -> frozenset[Lane]:
     """Returns the lanes that the throttles pause."""
-    return frozenset(lane for throttle in waits for lane in LANES_BY_CATEGORY[throttle.data])
+    return frozenset(lane for throttle in throttles for lane in LANES_BY_CATEGORY[throttle.data])

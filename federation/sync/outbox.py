@@ -95,7 +95,7 @@ class _JoinedRun:
     size: int = 0
     #: Split points in order, at least `PART_BYTES` apart.
     cuts: list[_SplitPoint] = field(default_factory=list)
-    #: True if the run is compacted. Compacted and intact runs are never joined, because the intact events could then no
+    #: True if the run is pruned. Pruned and intact runs are never joined, because the intact events could then no
     #: longer be verified.
     lacks_events: bool = False
     removed_stamp: int = 0
@@ -374,11 +374,11 @@ class Outbox:
             events = events[sent + 1 - first :]
             first = sent + 1
         size = sum(map(len, events))
-        lacks_events = REMOVED in events
+        is_pruned = REMOVED in events
         batch = joined.get(stream)
         if batch is not None and (
             batch.seal.key_id != seal.key_id
-            or batch.lacks_events != lacks_events
+            or batch.lacks_events != is_pruned
             or batch.size + size > MAX_JOINED_BYTES
             or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
         ):
@@ -388,7 +388,7 @@ class Outbox:
                 self._flush(joined, flushed_stream, overtaking)
             batch = None
         if batch is None:
-            batch = joined[stream] = _JoinedRun(stream, first, seal, lacks_events=lacks_events)
+            batch = joined[stream] = _JoinedRun(stream, first, seal, lacks_events=is_pruned)
         batch.append(events, size, run)
         self.sent[stream] = sequence
 

@@ -26,11 +26,11 @@ class SyncTrigger(enum.Enum):
     COMPARED = "compared"
     POSITIONED = "positioned"
     IN_SYNC = "in_sync"
-    REFUSED = "refused"
-    BROKEN = "broken"
-    SILENT = "silent"
-    DISMISSED = "dismissed"
-    ENDED = "ended"
+    REJECTED = "rejected"
+    PROTOCOL_ERROR = "protocol_error"
+    TIMED_OUT = "timed_out"
+    CLOSED_BY_PEER = "closed_by_peer"
+    CLOSED_LOCALLY = "closed_locally"
 
 
 #: The frame kinds allowed in each phase, with their purposes. Any other frame is a protocol error that closes the
@@ -46,7 +46,7 @@ ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
         "heartbeat": "keeps the session alive while positions are exchanged",
     },
     SyncPhase.SYNCING: {
-        "runs": "events",
+        "runs": "carries events",
         "ack": "acknowledges that events are durable",
         "credit": "grants flow-control credit",
         "forward": "forwards a client's write to another controller",
@@ -62,17 +62,17 @@ ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
         "tunnel": "asks the child for a tunnel to a node",
         "feeds": "notifies the child that the advisory feeds have changed",
         "replicas": "announces the addresses of the parent's replicas",
-        "heartbeat": "liveness",
+        "heartbeat": "keeps the session alive",
     },
     SyncPhase.CLOSED: {},
 }
 
 #: Triggers that close a session in any phase, with their descriptions.
 _CLOSING_TRIGGERS: Final[Mapping[SyncTrigger, str]] = {
-    SyncTrigger.BROKEN: "the peer violated the protocol and can no longer be trusted",
-    SyncTrigger.SILENT: "the peer timed out, so its connection slot is freed",
-    SyncTrigger.DISMISSED: "the peer closed the session",
-    SyncTrigger.ENDED: "closed locally because of shutdown, loss of leadership, or a newer session with the same peer",
+    SyncTrigger.PROTOCOL_ERROR: "the peer violated the protocol and can no longer be trusted",
+    SyncTrigger.TIMED_OUT: "the peer timed out, so its connection slot is freed",
+    SyncTrigger.CLOSED_BY_PEER: "the peer closed the session",
+    SyncTrigger.CLOSED_LOCALLY: "closed locally because of shutdown, loss of leadership, or a newer session with the same peer",
 }
 
 TRANSITIONS: Final[Transitions[SyncPhase, SyncTrigger]] = {
@@ -80,7 +80,7 @@ TRANSITIONS: Final[Transitions[SyncPhase, SyncTrigger]] = {
         SyncPhase.COMPARING,
         "the peer is known, supports a common protocol version, and may replay its backlog",
     ),
-    (SyncPhase.HANDSHAKE, SyncTrigger.REFUSED): Transition(
+    (SyncPhase.HANDSHAKE, SyncTrigger.REJECTED): Transition(
         SyncPhase.CLOSED,
         "the peer is unknown, has no common protocol version, or too many peers are replaying backlogs",
     ),

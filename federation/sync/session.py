@@ -34,8 +34,14 @@ from federation.sync.effects import (
     send_effects,
 )
 from federation.sync.handshake import build_hello, check_hello, close_if_retired
-from federation.sync.inbox import MAX_STREAMS, Inbox
-from federation.sync.intake import IntakeLimiter, parse_throttles, throttled_lanes
+from federation.sync.intake import (
+    MAX_STREAMS,
+    Inbox,
+    IntakeLimiter,
+    ReplaySlot,
+    parse_throttles,
+    throttled_lanes,
+)
 from federation.sync.lag import SyncDebt
 from federation.sync.link.heartbeats import Heartbeats
 from federation.sync.link.transport import Transport
@@ -43,7 +49,6 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog
 from federation.sync.pacing import Pacer
 from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
-from federation.sync.replay import ReplaySlot
 from federation.sync.settings import PeerRole, SyncSessionSettings
 from souverix.internal.v1 import event_pb2, sync_pb2
 
@@ -112,7 +117,7 @@ class SyncSession:
             settings.domain,
             self.scope,
             self._outbox,
-            keeps_values=settings.keeps_values,
+            stores_blobs=settings.stores_blobs,
         )
         self._divergence = DivergenceTracker(self.scope)
         #: Frames buffered during a fork search, or None if no search is running.
@@ -154,7 +159,7 @@ class SyncSession:
             return []
         kind = frame.WhichOneof("kind") or "none"
         if kind == "goodbye":
-            self._transition(SyncTrigger.DISMISSED)
+            self._transition(SyncTrigger.CLOSED_BY_PEER)
             goodbye = frame.goodbye
             return [
                 Close(
@@ -269,7 +274,7 @@ class SyncSession:
         if self.phase is SyncPhase.CLOSED:
             return []
         if (silent_ms := self.heartbeats.timed_out(now_ms)) is not None:
-            self._transition(SyncTrigger.SILENT)
+            self._transition(SyncTrigger.TIMED_OUT)
             return [
                 Close(
                     sync_pb2.GOODBYE_REASON_UNSPECIFIED,
@@ -296,7 +301,7 @@ class SyncSession:
         """Closes the session. The peer may reconnect after `retry_after_ms`."""
         if self.phase is SyncPhase.CLOSED:
             return []
-        return self._end(SyncTrigger.ENDED, Close(reason, message, retry_after_ms))
+        return self._end(SyncTrigger.CLOSED_LOCALLY, Close(reason, message, retry_after_ms))
 
     # Status.
 
@@ -363,7 +368,7 @@ class SyncSession:
 
     def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
         if (rejection := check_hello(hello, self._settings, self._state)) is not None:
-            return self._end(SyncTrigger.REFUSED, rejection)
+            return self._end(SyncTrigger.REJECTED, rejection)
         self.peer, self.peer_hello = hello.controller, hello
         self.peer_domain = hello.domain
         self.peer_replica = hello.replica
@@ -498,10 +503,12 @@ class SyncSession:
     def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
         in_sync = self._announced_in_sync = self.is_in_sync
         has_backlog = self._outbox.has_backlog or not self._credit.may_send
-        return self.heartbeats.frame(now_ms, clock, level=in_sync, has_backlog=has_backlog)
+        return self.heartbeats.frame(now_ms, clock, in_sync=in_sync, has_backlog=has_backlog)
 
     def _protocol_error(self, message: str) -> list[Effect]:
-        return self._end(SyncTrigger.BROKEN, Close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, message))
+        return self._end(
+            SyncTrigger.PROTOCOL_ERROR, Close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, message)
+        )
 
     def _end(self, trigger: SyncTrigger, close: Close) -> list[Effect]:
         self._transition(trigger)

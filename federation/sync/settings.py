@@ -66,4 +66,4 @@ class SyncSessionSettings:
     #: Returns the link state saved by earlier sessions, by peer ID.
     path_of: Callable[[str], PeerPath] = lambda peer: PeerPath()
     #: True if the driver stores blobs. Telemetry is then acknowledged only after its blobs have arrived.
-    keeps_values: bool = False
+    stores_blobs: bool = False

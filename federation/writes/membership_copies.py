@@ -29,7 +29,8 @@ from federation.events.aspects import (
 from federation.events.causality import covers, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin, StreamId
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.proposal import MAX_EVENT_BYTES, Proposal, is_preempted
 from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
@@ -88,7 +89,7 @@ class MembershipCopies:
         #: Decisions about domains that are missing from the tree, by the key of their copy.
         self._orphans: dict[Key, MembershipDecision] = {}
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Queues the decisions and copies that a commit has changed.
 
         Key distribution waits for the queue, so the writes of a downstream controller must not be able to fill it.

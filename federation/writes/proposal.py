@@ -432,7 +432,7 @@ class Proposal:
         return head or StreamHead(self.state.received(stream), self.state.chain_hash(stream))
 
     def reappend(
-        self, stream: StreamId, lost: Write, common: int, *, follows_its_own: bool
+        self, stream: StreamId, lost: Write, common: int, *, supersedes_reappended: bool
     ) -> None:
         """Stages a copy of a local event that was dropped by a truncation, keeping its timestamp, term and request.
 
@@ -457,7 +457,7 @@ class Proposal:
             last_reappended = max(
                 (s.sequence for s in siblings if s.origin == self._origin), default=0
             )
-            if last_reappended and follows_its_own:
+            if last_reappended and supersedes_reappended:
                 seen_sequences[self._origin] = last_reappended
         context = tuple(
             sorted(Dot(origin, last) for origin, last in seen_sequences.items() if last)
@@ -527,7 +527,7 @@ class Proposal:
         )
         if receipt is Receipt.QUARANTINED:
             self._keep_evidence(peer, run, reason)
-        if receipt is not Receipt.TAKEN:
+        if receipt is not Receipt.ACCEPTED:
             return receipt
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
         self._received.append(_StagedRun(stream, run, previous_head))

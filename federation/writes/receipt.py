@@ -25,7 +25,7 @@ OWN_STREAM_AHEAD = "OWN_STREAM_AHEAD"
 #: Quarantine reason: the events do not continue the local hash chain, because of a fork or tampering.
 CHAIN_MISMATCH = "CHAIN_MISMATCH"
 
-#: Quarantine reason: the run is compacted, but the sender is neither upstream of the receiver nor responsible for the
+#: Quarantine reason: the run is pruned, but the sender is neither upstream of the receiver nor responsible for the
 #: domain.
 EVENTS_REMOVED = "EVENTS_REMOVED"
 
@@ -43,9 +43,9 @@ MAX_BLOCKED_STREAMS = 1_024
 class Receipt(enum.Enum):
     """The outcome of receiving a run."""
 
-    TAKEN = "TAKEN"
+    ACCEPTED = "ACCEPTED"
     #: The log already has all the run's events.
-    REPEATED = "REPEATED"
+    DUPLICATE = "DUPLICATE"
     #: The run does not connect to the local stream. Nothing was stored.
     GAP = "GAP"
     #: The run was rejected and kept as evidence only.
@@ -118,7 +118,7 @@ def check_received_run(
         or verification.follows != head.chain_hash
     ):
         verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
-    if not verification.is_whole and not _may_send_compacted(peer, stream, state):
+    if not verification.is_whole and not _may_send_pruned(peer, stream, state):
         # Until the domain is in the tree, it is impossible to tell whether the peer is responsible for it.
         is_domain_known = state.authority.path_of(stream.domain) is not None
         return RunDecision(
@@ -143,7 +143,7 @@ def check_received_run(
         return RunDecision(Receipt.NO_SPACE, run)
     if stream not in state.streams and not _can_add_stream(stream, state, verified=verified):
         return RunDecision(Receipt.NO_SPACE, run)
-    return RunDecision(Receipt.TAKEN, run, "", verification.writes, verified)
+    return RunDecision(Receipt.ACCEPTED, run, "", verification.writes, verified)
 
 
 def _can_add_stream(stream: StreamId, state: FederationState, *, verified: bool) -> bool:
@@ -160,7 +160,7 @@ def _check_duplicate(
     """Checks a run whose sequence numbers are already in the log. It is either a duplicate or a fork."""
     is_last = run.seal.sequence == head.received
     if is_last and run.seal.chain_hash == head.chain_hash:
-        return RunDecision(Receipt.REPEATED, run)
+        return RunDecision(Receipt.DUPLICATE, run)
     if state.validity.truncations.follow(stream, peer):
         return RunDecision(Receipt.GAP, run)
     if (
@@ -168,7 +168,7 @@ def _check_duplicate(
         and _check_other_version(peer, stream, run, state, CHAIN_MISMATCH).receipt is Receipt.GAP
     ):
         return RunDecision(Receipt.GAP, run)
-    return RunDecision(Receipt.REPEATED, run)
+    return RunDecision(Receipt.DUPLICATE, run)
 
 
 def _check_other_version(
@@ -199,8 +199,8 @@ def _check_other_version(
     return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
 
 
-def _may_send_compacted(peer: str, stream: StreamId, state: FederationState) -> bool:
-    """Returns whether `peer` is trusted to send compacted runs, whose events cannot be verified.
+def _may_send_pruned(peer: str, stream: StreamId, state: FederationState) -> bool:
+    """Returns whether `peer` is trusted to send pruned runs, whose events cannot be verified.
 
     The peer must be upstream of this controller, or have the stream's domain in its subtree. A controller with an empty
     log trusts any peer, because it does not yet know which controllers serve which domains.

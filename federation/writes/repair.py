@@ -74,7 +74,7 @@ def reappend_masked(proposal: Proposal) -> None:
     for stream, write, common in list(proposal.state.reappending.masked.values()):
         if proposal.full:
             return
-        proposal.reappend(stream, write, common, follows_its_own=False)
+        proposal.reappend(stream, write, common, supersedes_reappended=False)
 
 
 def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None:
@@ -99,5 +99,5 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
             write = state.decoder.decode(stream, sequence, raw)
             # A key succession refers to sequence numbers in the truncated streams, so the leader restates it instead.
             if write is not None and write.aspect != KEY_SUCCESSION:
-                proposal.reappend(stream, write, common, follows_its_own=True)
+                proposal.reappend(stream, write, common, supersedes_reappended=True)
     return None

@@ -31,21 +31,23 @@ class RunVerification:
     is_seal_valid: bool
     #: The decoded events, or None if any of them is invalid.
     writes: list[Write | None] | None
-    #: False if the run is compacted, in which case its events could not be verified against the hash chain.
+    #: False if the run is pruned, in which case its events could not be verified against the hash chain.
     is_whole: bool = True
 
 
 def verify_run(
-    stream: StreamId, run: event_pb2.Run, follows: bytes, keys: KeyRing, decoder: EventDecoder
+    stream: StreamId, run: event_pb2.Run, previous_hash: bytes, keys: KeyRing, decoder: EventDecoder
 ) -> RunVerification:
     """Verifies and decodes a run whose events must continue the hash chain from `previous_hash`."""
     events = run.events[:]
-    is_intact = extend_chain(follows, events) == run.seal.chain_hash
+    is_intact = extend_chain(previous_hash, events) == run.seal.chain_hash
     if not is_intact and not has_removed_events(run):
-        return RunVerification(run, follows, is_chain_valid=False, is_seal_valid=False, writes=None)
+        return RunVerification(
+            run, previous_hash, is_chain_valid=False, is_seal_valid=False, writes=None
+        )
     return RunVerification(
         run,
-        follows,
+        previous_hash,
         is_chain_valid=True,
         is_seal_valid=keys.is_seal_valid(stream, run.seal),
         writes=try_decode_run(stream, run, events, decoder),
@@ -81,6 +83,6 @@ class RunVerifier:
     def verify_run(self, run: event_pb2.Run) -> RunVerification:
         """Verifies a run against the previously received run, which need not be committed yet."""
         stream = stream_from_message(run.stream)
-        follows = self._heads.get(stream) or self._state.chain_hash(stream)
+        previous_hash = self._heads.get(stream) or self._state.chain_hash(stream)
         self._heads[stream] = run.seal.chain_hash
-        return verify_run(stream, run, follows, self._state.keys, self._state.decoder)
+        return verify_run(stream, run, previous_hash, self._state.keys, self._state.decoder)

@@ -126,7 +126,7 @@ class Runs:
             self._state.apply(built.commit.offset, built.commit, built.prepared)
         if self.state() != before:
             return "ACCEPTED"
-        if receipt is Receipt.TAKEN:
+        if receipt is Receipt.ACCEPTED:
             # The run waits for a key or a record that will never come. The next case needs the stream without it.
             waits = self._state.streams[stream_from_message(run.stream)].waiting_reason
             self._state = self._replayed()

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
+from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_record
-from federation.state.state import Applied
 from federation.sync.name_claims import pending_withdrawals, write_withdrawals
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.due_records import (
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from tests.simulation.replica import Replica
 
 
-def perform(replica: Replica, applied: Applied | None) -> None:
+def perform(replica: Replica, applied: AppliedCommit | None) -> None:
     """Does what is due. `applied` is the change of the last commit, or None after an election."""
     state = replica.state
     if applied is None or applied.authority_changed:

@@ -10,8 +10,9 @@ from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin
 from federation.rules.root_succession import genesis_message
+from federation.state.applied import AppliedCommit
 from federation.state.retirement import retirement_key
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
@@ -368,7 +369,7 @@ class Fleet:
         """Returns whether a child may open a connection to its parent's leader."""
         return self.rollouts is None or child.domain not in self.rollouts.partitioned
 
-    def reconcile(self, replica: Replica, applied: Applied | None) -> None:
+    def reconcile(self, replica: Replica, applied: AppliedCommit | None) -> None:
         """Does a leader's work that only some fleets have. `applied` is its last commit, or None after an election."""
         if self.rollouts is not None:
             self.rollouts.note(replica, applied)

@@ -9,7 +9,8 @@ from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.streams import ReceivedRun
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.world import InvariantViolated
@@ -41,7 +42,7 @@ class ObservedState(FederationState):
         run: event_pb2.Run,
         decoded: ReceivedRun,
         commit: event_pb2.Commit,
-        applied: Applied,
+        applied: AppliedCommit,
     ) -> None:
         self._removed.update(
             (stream, number)
@@ -51,7 +52,7 @@ class ObservedState(FederationState):
         super()._append_run(stream, run, decoded, commit, applied)
 
     def _merge_plain(
-        self, stream: StreamId, writes: Iterable[Write], applied: Applied
+        self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
     ) -> Iterator[Write]:
         others: set[int] = set()
 
@@ -65,7 +66,7 @@ class ObservedState(FederationState):
             others.add(write.sequence)
             yield write
 
-    def _merge(self, stream: StreamId, write: Write, applied: Applied) -> None:
+    def _merge(self, stream: StreamId, write: Write, applied: AppliedCommit) -> None:
         self._check_effect(stream, write)
         super()._merge(stream, write, applied)
         if write.aspect == "retirement":

@@ -275,7 +275,7 @@ PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", FederationState, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
     "merge-drops-losers": PlantedBug("I2", state_module, "merge", _merge_dropping_losers),
-    "deletions-hide-changes": PlantedBug("I2", state_module, "lost_values", _always(())),
+    "deletions-hide-changes": PlantedBug("I2", state_module, "find_lost_values", _always(())),
     "rivals-unrecorded": PlantedBug("I2", ConflictLedger, "record_concurrent", _always(None)),
     "answer-before-append": PlantedBug("I3", Replica, "_commit_next", _answer_before_append),
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
@@ -286,12 +286,12 @@ PLANTED: dict[str, PlantedBug] = {
     "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
     "term-not-raised": PlantedBug(
-        "I5", transfers_module, "next_record", _transfer_under_the_same_term
+        "I5", transfers_module, "next_authority_record", _transfer_under_the_same_term
     ),
     "fence-off": PlantedBug("I6", SimulatedLog, "_is_fenced", _always(False)),
     "terms-unranked": PlantedBug("I6", FederationState, "rank", _rank_without(term=())),
     "later-wins": PlantedBug("I6", FederationState, "rank", _rank_without(weight=Weight.EQUAL)),
-    "master-always-wins": PlantedBug("I6", state_module, "weight_of", _ignore_marks),
+    "master-always-wins": PlantedBug("I6", state_module, "write_weight", _ignore_marks),
     "strategy-turns-winners": PlantedBug("I6", FederationState, "rank", _rank_by_present_strategy),
     "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),
     "admissions-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_admissions),
@@ -309,10 +309,10 @@ PLANTED: dict[str, PlantedBug] = {
         "I15", receipt_module, "_check_other_version", _refuse_other_versions
     ),
     "detours-open": PlantedBug(
-        "I11", receipt_module, "_is_beyond", _always(False), "versions-refused"
+        "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "versions-refused"
     ),
     "refused-takes-place": PlantedBug(
-        "I11", receipt_module, "_end_reason", _always(""), "versions-refused"
+        "I11", receipt_module, "_permanent_rejection_reason", _always(""), "versions-refused"
     ),
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
@@ -348,14 +348,22 @@ PLANTED: dict[str, PlantedBug] = {
     "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
     "finished-runs-wake": PlantedBug("I36", Engine, "note_rows", rollout_bugs.wake_all_runs),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
-    "parents-uncompared": PlantedBug("I21", name_claims_module, "_parents_of", _always(())),
-    "epochs-across-chains": PlantedBug("I21", node_chains_module, "_linked", _link_all_placements),
-    "nodes-fall-to-winner": PlantedBug("I21", node_chains_module, "_is_meant", _always(True)),
+    "parents-uncompared": PlantedBug("I21", name_claims_module, "_known_parents", _always(())),
+    "epochs-across-chains": PlantedBug(
+        "I21", node_chains_module, "_group_connected_domains", _link_all_placements
+    ),
+    "nodes-fall-to-winner": PlantedBug(
+        "I21", node_chains_module, "_is_valid_reference", _always(True)
+    ),
     "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
-    "retired-return": PlantedBug("I22", handshake_module, "dismissal_of", _always(None)),
-    "late-declarations-stay": PlantedBug("I23", moves_module, "is_due", _stop_copying_at_the_end),
-    "former-parent-writes-on": PlantedBug("I23", move_facts_module, "is_past_end", _always(False)),
-    "end-not-awaited": PlantedBug("I23", moves_module, "_has_ended", _always(True)),
+    "retired-return": PlantedBug("I22", handshake_module, "close_if_retired", _always(None)),
+    "late-declarations-stay": PlantedBug(
+        "I23", moves_module, "has_pending_work", _stop_copying_at_the_end
+    ),
+    "former-parent-writes-on": PlantedBug(
+        "I23", move_facts_module, "is_after_cutoff", _always(False)
+    ),
+    "end-not-awaited": PlantedBug("I23", moves_module, "_is_writer_finished", _always(True)),
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
     "recovery-mode-skipped": PlantedBug("I30", recovery_module, "is_recovering", _always(False)),
     "recovery-ends-alone": PlantedBug("I30", recovery_module, "_has_caught_up", _catch_up_at_once),

@@ -15,7 +15,8 @@ from federation.events.aspects import KEY_SUCCESSION
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity, Origin
 from federation.rules.bounds import KnownInvalidations
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.sync.settings import PeerRole
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import BuiltCommit, Proposal
@@ -428,7 +429,7 @@ class Replica:
             self._gathering = True
             self.later(0, self._commit_next)
 
-    def _tell(self, applied: Applied) -> None:
+    def _tell(self, applied: AppliedCommit) -> None:
         for stream, reason in applied.quarantined:
             if reason not in EXPECTED and stream.domain not in SHARED_IDS:
                 forged = stream in self.controller.fleet.history.forged

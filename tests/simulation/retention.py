@@ -9,8 +9,8 @@ from federation.state.state import FederationState
 from federation.storage.retention import (
     IsExpired,
     SupersededEventFinder,
-    can_compact,
-    compact_commits,
+    can_prune_stream,
+    prune_commits,
 )
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
@@ -60,11 +60,13 @@ class Retention:
     ) -> None:
         """Removes what was replaced long ago from the commits from `first` to `end` (exclusive)."""
         log = controller.log
-        superseded = SupersededEventFinder(partial(can_compact, state, controller.domain), is_old)
+        superseded = SupersededEventFinder(
+            partial(can_prune_stream, state, controller.domain), is_old
+        )
         for commit in reversed(log.commits[first:end]):
             superseded.scan(commit)
         if superseded.events:
-            log.shorten(first, compact_commits(log.commits[first:end], superseded.events))
+            log.shorten(first, prune_commits(log.commits[first:end], superseded.events))
             removed = sum(map(len, superseded.events.values()))
             self._fleet.history.figures.removed += removed
             self._fleet.world.trace(f"{removed} old events leave the log of {controller.name}")

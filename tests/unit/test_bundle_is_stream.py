@@ -160,7 +160,7 @@ def taken_in(data: bytes, observer: Observer) -> bool:
         return False
     for content in reader.contents():
         for run in content.runs:
-            assert observer.take(run) in (Receipt.TAKEN, Receipt.REPEATED)
+            assert observer.take(run) in (Receipt.ACCEPTED, Receipt.DUPLICATE)
     return True
 
 

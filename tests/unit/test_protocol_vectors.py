@@ -80,7 +80,7 @@ class Controller:
             for run in commit.runs:
                 if run.stream.controller != receiver.identity.controller:
                     receipt = proposal.receive(self.identity.controller, run)
-                    assert receipt in (Receipt.TAKEN, Receipt.REPEATED)
+                    assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE)
         receiver.commit(proposal)
 
 

@@ -12,7 +12,7 @@ from controller.features.attention.conditions import CheckResult
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.facts import Facts
 from federation.events.identifiers import Aspect
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 
 
 class CheckContext(NamedTuple):
@@ -64,7 +64,7 @@ class Tracker(ABC):
         self.facts = facts
 
     @abstractmethod
-    def touched(self, applied: Applied) -> Iterable[str]:
+    def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the sources that a commit touched. Runs with every commit, so it reads no values."""
 
     @abstractmethod

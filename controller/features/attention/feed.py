@@ -40,7 +40,7 @@ from controller.sync.peer_view import PeerView
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, RETIREMENT, SUPPLY_POLICY
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 
 #: Pause between two rounds of work on touched sources. An operator who watches the screen sees no delay.
 PAUSE_S = 0.2
@@ -181,7 +181,7 @@ class AttentionFeed:
 
     # Finding sources.
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         self._sources.add_all(self._facts.touched(applied))
         if applied.authority_changed:
             self._sources.scan(self._facts.of_authority)

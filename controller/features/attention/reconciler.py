@@ -17,7 +17,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import ATTENTION_MARK
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.v1 import attention_pb2
 
@@ -37,7 +37,7 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         marks = self.state.subjects_everywhere("attention")
         self.queue.scan(lambda: (Key(*mark, ATTENTION_MARK) for mark in marks))
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         for key in applied.of(ATTENTION_MARK):
             self.queue.add(key, RECHECK_S)

@@ -23,8 +23,9 @@ from controller.fleet.facts import Facts, committed_state, get_authority_table
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 
 NODE_CHECKS: Final = declared(NodeCheck)
 _SUBJECT_CHECKS: Final = {check.evaluate.__name__: check for check in declared(SubjectCheck)}
@@ -67,7 +68,7 @@ class FactSources:
         """What checks see in this slice."""
         return self._context
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the sources that a commit touched, except nodes. Runs with every commit, so it reads no values."""
         for domain, subject, aspect in applied.except_nodes():
             collection = subject.partition("/")[0]

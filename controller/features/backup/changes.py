@@ -11,7 +11,7 @@ from typing import Final
 from controller.replica.replica import Replica
 from federation.events import aspects
 from federation.events.identifiers import Aspect, Key, StreamId
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 
 #: The facts that decide whom a controller trusts, each with the collection of its subjects.
 MEMBERSHIP_ASPECTS: Final[dict[Aspect, str]] = {
@@ -85,7 +85,7 @@ class UnsavedChanges:
     def _backups_have_keys(self) -> bool:
         return bool(self._replica.config.backup.encrypt_to)
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         for key in applied.of(*MEMBERSHIP_ASPECTS):
             if self._replica.state.authority.is_within(key.domain, self._domain):
                 self._add(time.monotonic())

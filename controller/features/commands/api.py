@@ -47,7 +47,8 @@ from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongSta
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 
@@ -357,7 +358,7 @@ class _DeliveryView:
             self.show(node)
         return sorted(self._targets)
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the nodes whose deliveries changed, and new nodes when the command arrives for another domain."""
         for key in applied.keys:
             if key.subject == self._subject:

@@ -47,8 +47,9 @@ from federation.events.merge import (
     conflicting_writes,
     pick_winner,
 )
+from federation.state.applied import AppliedCommit
 from federation.state.conflicts import conflict_values, recorded_win_reason
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import conflict_pb2
 
@@ -249,7 +250,7 @@ class _View:
             return [i for i, (key, _) in ledger.recorded.items() if self._covers(key.domain)]
         return [i for key, i in ledger.open_keys.items() if i in ledger.recorded]
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the conflicts that a commit recorded, and shown conflicts that it resolved."""
         for key in applied.keys:
             if not self._covers(key.domain):

@@ -66,8 +66,9 @@ from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from federation.state.names import domains_with_collision
-from federation.state.state import Applied, FederationState
+from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.transfers import (
     authority_key,
@@ -147,7 +148,7 @@ class DomainView:
         self._last_sent = dict.fromkeys(domains, ())
         return domains
 
-    def touched(self, applied: Applied) -> tuple[str, ...]:
+    def touched(self, applied: AppliedCommit) -> tuple[str, ...]:
         """Notes the domains that a commit changed. Domains inherit authority and rules from those above."""
         for key in applied.keys:
             if key.aspect in DOMAIN_ASPECTS and key.subject == f"domains/{key.domain}":

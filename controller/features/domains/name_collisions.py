@@ -10,8 +10,8 @@ from functools import partial
 
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import EXISTENCE, NAME_COLLISION, PLACEMENT
+from federation.state.applied import AppliedCommit
 from federation.state.names import COLLECTION
-from federation.state.state import Applied
 from federation.sync.name_claims import pending_withdrawals, write_withdrawals
 from federation.writes.node_chains import pending_collisions, record_collisions
 
@@ -31,7 +31,7 @@ class NameCollisions(Reconciler[str]):
         for _, subject in self.state.subjects_everywhere("nodes"):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         for key in applied.of(PLACEMENT, EXISTENCE, NAME_COLLISION):
             subject = key.subject.removeprefix(f"{COLLECTION}/")

@@ -8,7 +8,7 @@ import logging
 from controller.config.differences import ConfigMismatch, find_config_mismatches
 from controller.pki.authority_files import find_ca_mismatches
 from controller.replica.replica import Replica
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 
 _log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class SettingsReporter:
         with self._replica.changes.listen(self._on_commit):
             await asyncio.Event().wait()
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         if applied.authority_changed:
             self._report()
 

@@ -25,7 +25,7 @@ from controller.rpc.scopes import DomainScope
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.tpm.endorsement import ManufacturerAuthorities
 from souverix.v1 import endorsement_pb2
@@ -144,7 +144,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             if len(self._unread) % MAX_ENTRIES == 0:
                 await asyncio.sleep(0)
 
-    def _note(self, applied: Applied) -> None:
+    def _note(self, applied: AppliedCommit) -> None:
         for key in applied.of(ENDORSEMENT_KEY):
             self._index.note(self._state, key.domain, key.subject)
 

@@ -28,8 +28,8 @@ from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import COMMAND, LIFECYCLE
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
-from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
 
@@ -62,7 +62,7 @@ class DecommissionReconciler(Reconciler[str]):
         """See `Reconciler.begin`."""
         self.queue.add(_ALL)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         for key in applied.of(LIFECYCLE):
             self.queue.add(key.subject)

@@ -11,8 +11,8 @@ from controller.fleet.node_flags import EXPIRES, may_have_flags
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
-from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, lifecycle_pb2
 
@@ -35,7 +35,7 @@ class MaintenanceExpiry(Reconciler[Key]):
             can_expire = may_have_flags(state, domain, subject, EXPIRES)
             yield Key(domain, subject, LIFECYCLE) if can_expire else None
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed:
             self.begin()

@@ -23,8 +23,8 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
-from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2
 
@@ -52,7 +52,7 @@ class QuarantineReconciler(Reconciler[str]):
         self._breaches, self._rules = RuleBreaches(), None
         self.queue.add(_ALL)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._rules = None

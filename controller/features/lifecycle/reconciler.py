@@ -35,8 +35,8 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
-from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 
 #: The aspects of a node that count as evidence.
@@ -71,7 +71,7 @@ class LifecycleReconciler(Reconciler[str]):
         self._domains = frozenset()
         self._follow_domains()
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed:
             self._follow_domains()

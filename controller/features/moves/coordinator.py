@@ -15,7 +15,7 @@ from controller.fleet.revisions.marks import exempted
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes import moves
 from federation.writes.move_copies import declarations_to_copy, move_nodes, nodes_to_move
 from federation.writes.placement import is_fully_processed
@@ -41,7 +41,7 @@ class MoveCoordinator(Reconciler[int]):
         self._moves = {move.order_id: move for move in moves.coordinated_moves(self.state)}
         self.queue.add_all(self._moves)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Adds the moves of which a commit has a fact, or events of the source."""
         if applied.of(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
             self.begin()

@@ -24,8 +24,8 @@ from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
 from federation.events.aspects import COMMAND, DOMAIN_MOVE, JOB, NODE_ASSIGNMENT, RETIREMENT
 from federation.events.identifiers import controller_id_for_domain
+from federation.state.applied import AppliedCommit
 from federation.state.moves import known_moves, read_reply
-from federation.state.state import Applied
 from federation.writes import moves
 from federation.writes.moves import PROPOSAL_START, MovePhase
 from federation.writes.proposal import Proposal
@@ -67,7 +67,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         """Adds all moves."""
         self.queue.add_all((move.coordinator, move.order_id) for move in known_moves(self.state))
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Adds all moves if one has changed."""
         if applied.of(DOMAIN_MOVE, RETIREMENT):
             self.begin()

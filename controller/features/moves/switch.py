@@ -24,8 +24,8 @@ from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE
 from federation.events.identifiers import controller_id_for_domain
+from federation.state.applied import AppliedCommit
 from federation.state.moves import COPIED_PHASES, find_outgoing_move, known_moves
-from federation.state.state import Applied
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.trust.durable_files import make_private_directory, sync_directory, write_durably
@@ -67,7 +67,7 @@ class Switch:
         await self._replica.replayed()
         changed = asyncio.Event()
 
-        def note(applied: Applied) -> None:
+        def note(applied: AppliedCommit) -> None:
             if applied.of(DOMAIN_MOVE):
                 changed.set()
 

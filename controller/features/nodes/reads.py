@@ -75,7 +75,7 @@ from controller.rpc.services import ServicePart
 from controller.rpc.watching import Watch, to_watch_response
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.v1 import drift_pb2, node_pb2, reads_pb2
 
 #: Composes a node from its facts in an empty message, like `fill_node`.
@@ -411,7 +411,7 @@ class _NodeView:
         matching = (f"nodes/{each.decode()}" for each in nodes.columns.ids.column(rows).tolist())
         return sorted({*matching, *pending})
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the nodes that a commit changed, including those whose computed values changed.
 
         A move writes in both domains, so a node that leaves is among them.

@@ -12,7 +12,7 @@ from functools import partial
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import find_node_home
 from controller.replica.reconciler import Reconciler, ReconcileResult
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.placement import (
     copy_late_writes,
     find_late_writes,
@@ -38,7 +38,7 @@ class WritesAfterMoves(Reconciler[str]):
         for _, subject in self.state.subjects_everywhere("nodes"):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         domains_of = self.state.domains_of_subject
         self.queue.add_all(node for node in applied.nodes() if len(domains_of.get(node, ())) > 1)

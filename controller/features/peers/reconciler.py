@@ -18,8 +18,8 @@ from controller.replica.replica import Replica
 from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
+from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_record, recorded_win_reason
-from federation.state.state import Applied
 from federation.writes.due_records import (
     conflicts_to_record,
     pending_confirmations,
@@ -87,7 +87,7 @@ class FederationReconciler(Reconciler[str]):
         for kind in self._work:
             self.queue.add(kind)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Adds all kinds of work if a commit may have made one of them due."""
         if (
             applied.authority_changed

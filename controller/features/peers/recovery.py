@@ -27,7 +27,8 @@ from controller.sync.pending_grants import lost_children
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import CATCH_UP_TARGET, LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Lane
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.sync.grants import Grant, admit
 from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import build_revocation
@@ -53,7 +54,7 @@ class RecoveryReconciler(Reconciler[str]):
         """Queues the work."""
         self.queue.add(self.me)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Queues the work if a commit may have made a record due."""
         if (
             applied.authority_changed
@@ -102,7 +103,7 @@ class MembershipConfirmation(ServicePart):
 
         The write is never forwarded, and needs no autonomy in recovery mode: it exists for a controller that cannot ask
         its parent. Raises `InvalidField`, `NotFound` for an unknown controller, `EtagMismatch` if the membership has
-        changed, `AutonomyLacking`, and `WrongState` if writes are to be voided although no restore was detected,
+        changed, `InsufficientAutonomy`, and `WrongState` if writes are to be voided although no restore was detected,
         if a child cannot be admitted, or if a replaced child is neither admitted nor excluded.
         """
         _check_request(request)

@@ -27,7 +27,8 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY
 from federation.events.identifiers import Key
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.v1 import rollout_pb2
 
 #: The order of `active_first`. Running and new rollouts have rank 0.
@@ -148,7 +149,7 @@ class _View:
     def items(self) -> list[str]:
         return sorted(run.name for run in _owned_runs(self._state, self._scope))
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         for key in applied.except_nodes():
             run = run_of(key.domain, key.subject) or source_of(key)
             if run is not None and key.domain == run.owner and self._scope.holds(run.owner):

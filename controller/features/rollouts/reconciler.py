@@ -35,7 +35,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from federation.events import aspects
 from federation.events.identifiers import Key, Origin
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED
 from souverix.v1 import audit_pb2, rollout_pb2
@@ -101,7 +101,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         self.queue.scan(self._engine.runs)
         self.queue.add(_ALL_NODES)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed or applied.of(aspects.PEER_LINK):
             self.queue.add(_LINKS)

@@ -35,7 +35,7 @@ from controller.replica.journal import Journal
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TRUST_REPORT
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
 from souverix.pkcs11.keys import (
@@ -81,7 +81,7 @@ class RotationReconciler(Reconciler[str]):
             [OWN_KEYS, OWN_AUTHORITY, *self.state.authority.children_of(self._domain), REPORT]
         )
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Adds all work after a change of an authority or of recovery mode, and a child after its report."""
         if applied.authority_changed or applied.of(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
             self.begin()

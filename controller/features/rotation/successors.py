@@ -9,8 +9,8 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.trust import DomainTrust, audit_record, read_domain_trust, trust_key
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import CERTIFICATE_AUTHORITY
+from federation.state.applied import AppliedCommit
 from federation.state.moves import is_before_cutoff
-from federation.state.state import Applied
 from federation.writes.moves import COPYING_PHASES, MovePhase, coordinated_moves
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -23,7 +23,7 @@ class TheftsAfterMoves(Reconciler[str]):
         """Adds all successors."""
         self.queue.add_all(move.successor for move in coordinated_moves(self.state))
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Adds all successors after a change of an authority. The declaration of a successor is one."""
         if applied.of(CERTIFICATE_AUTHORITY):
             self.begin()

@@ -15,7 +15,7 @@ from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, Reconc
 from controller.replica.replica import Replica
 from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.trust.secret_messages import check_domain_key, confirmed, domain_key_message
 from souverix.v1.audit_pb2 import AuditRecord
@@ -47,7 +47,7 @@ class SecretKeyReconciler(Reconciler[str]):
         """Adds all domains, if keys are needed."""
         self._add_subtree(self._domain)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed or applied.of(STREAM_SEALED, LOG_ROLLED_BACK):
             self.begin()

@@ -10,7 +10,7 @@ from controller.replica.blobs import BlobStore, chunk_digests
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from federation.events.aspects import INVENTORY
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class ContentOwners:
         """Follows moves from now on. The log must be replayed."""
         self._listening.enter_context(self._replica.changes.listen(self._on_commit))
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         """Lets the blobs of a moved node follow it, if a controller that may read them has moved it."""
         state, table = self._state, self._state.authority
         for key in applied.of(INVENTORY):

@@ -16,7 +16,7 @@ from controller.sync.content.payload_rights import PayloadAuthorizer
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE
 from federation.events.identifiers import Key
 from federation.events.merge import Siblings, context_after
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import ArtifactContent
 from souverix.v1.artifact_pb2 import ArtifactSpec
@@ -43,7 +43,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         """Adds all artifacts."""
         self.queue.scan(self._artifacts)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         for domain, subject, _ in applied.of(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
             if subject.startswith("artifacts/"):

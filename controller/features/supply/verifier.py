@@ -45,7 +45,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
 )
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.v1 import artifact_pb2, observation_pb2
 
@@ -70,7 +70,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     def _artifacts(self) -> Iterator[tuple[str, str]]:
         return self.state.subjects_everywhere("artifacts")
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         for key in applied.of(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))

@@ -41,7 +41,7 @@ def resolve_targets(
     Raises:
         InvalidWrite: If neither or both of `nodes` and `domain` are set, or there are too many targets.
         NotFound: If a target is unknown to this controller.
-        OutOfReach: If a target is outside the subtree of `own_domain`, or has no controller.
+        DomainOutOfScope: If a target is outside the subtree of `own_domain`, or has no controller.
     """
     if bool(targets.nodes) == bool(targets.domain):
         raise InvalidWrite("targets: exactly one of nodes or domain must be set")

@@ -24,7 +24,8 @@ from controller.fleet.facts import Facts, find_node_home, resource_name, subject
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import enrollment_pb2, tpm_pb2
@@ -357,7 +358,7 @@ class EnrollmentIndex:
         for domain, subject in state.subjects_everywhere(COLLECTION):
             self._update_counts(Key(domain, subject, ENROLLMENT))
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Updates the index after a commit."""
         for key in applied.of(JOIN_TOKEN, ENROLLMENT):
             self._update_counts(key)

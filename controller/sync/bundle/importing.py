@@ -536,9 +536,9 @@ async def _drain_proposals(
 
 def _add_counts(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
     for receipt, new_events in results:
-        if receipt is Receipt.TAKEN:
+        if receipt is Receipt.ACCEPTED:
             result.events_applied += new_events
-        elif receipt is Receipt.REPEATED:
+        elif receipt is Receipt.DUPLICATE:
             result.events_repeated += new_events
         elif receipt is Receipt.QUARANTINED:
             result.rejected_batches += 1

@@ -1,7 +1,7 @@
 """Transfers blob chunks over sync sessions, separately from the events that reference them.
 
 A chunk is requested when an event that references it arrives, and the event is not acknowledged until the chunk is
-stored (`federation/sync/pending_acknowledgements.py`). Each new session also requests any chunks that are missing from
+stored (`federation/sync/acknowledgement.py`). Each new session also requests any chunks that are missing from
 the current inventories. If the parent requests a chunk that a child has not delivered yet, the response is deferred
 until the chunk arrives.
 

@@ -7,7 +7,8 @@ from typing import Any
 
 from controller.fleet import recovery
 from controller.pki.membership_cipher import MembershipCipher
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
 from tests.simulation.disasters.bundles import exchange
@@ -85,7 +86,7 @@ class DisasterFleet(Fleet):
         self.observe: Callable[[FederationState, Leader], None] = lambda *_: None
         self.leaders: dict[Replica, Leader] = {}
 
-    def reconcile(self, replica: Replica, applied: Applied | None) -> None:
+    def reconcile(self, replica: Replica, applied: AppliedCommit | None) -> None:
         """See `Fleet.reconcile`."""
         if applied is None:
             self.leaders[replica] = Leader(replica)

@@ -337,7 +337,7 @@ class Controller:
             for commit in commits:
                 for run in commit.runs:
                     receipt = await self.submit(lambda p, run=run: p.receive(other.name, run))  # type: ignore[misc]
-                    assert receipt in (Receipt.TAKEN, Receipt.REPEATED), receipt
+                    assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
             offset += len(commits)
 
     # Its state.

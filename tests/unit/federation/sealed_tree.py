@@ -88,7 +88,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
         events=[event],
         seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
-    assert taken(tree.region, run) is Receipt.TAKEN
+    assert taken(tree.region, run) is Receipt.ACCEPTED
     tree.zone.rotate_key()
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream].quarantine_reason == "KEY_SUPERSEDED"

@@ -31,12 +31,12 @@ def own(region: MemoryController) -> StreamId:
     return StreamId("region-a", region.identity.origin, Lane.STATE)
 
 
-def towards_the_root(region: MemoryController, *, keeps_values: bool = False) -> Acknowledgements:
+def towards_the_root(region: MemoryController, *, stores_blobs: bool = False) -> Acknowledgements:
     state = region.state
     scope = LinkScope(state, "region-a", "region-a-control", PeerRole.PARENT)
     scope.peer_domain = ROOT
     outbox = Outbox(state, scope.is_sent, 0, 1 << 20)
-    return Acknowledgements(state, "region-a", scope, outbox, keeps_values=keeps_values)
+    return Acknowledgements(state, "region-a", scope, outbox, stores_blobs=stores_blobs)
 
 
 def ack(stream: StreamId, sequence: int, durable_at: str = ROOT) -> sync_pb2.Ack:
@@ -85,7 +85,7 @@ def test_position_of_telemetry_is_no_acknowledgement(region: MemoryController) -
 def test_telemetry_is_not_spoken_of_before_blobs_were_compared(
     region: MemoryController,
 ) -> None:
-    both = towards_the_root(region, keeps_values=True)
+    both = towards_the_root(region, stores_blobs=True)
     assert both.telemetry_frames() == []
 
 

@@ -17,7 +17,7 @@ from controller.replica.shortening import REPORTED_ASPECTS
 from controller.rpc.rules.table import CHECKS, RULES
 from federation.errors import NotFound
 from federation.events.aspects import DECLARED, JOB, POLICY
-from federation.events.chain import COMPACTABLE_LANES
+from federation.events.chain import PRUNABLE_LANES
 from federation.events.codec import ASPECTS, STRATEGY_ASPECTS, aspect_by_name
 from federation.events.identifiers import Aspect, Key, Lane
 from federation.rules.acceptance import BATCH_DECISION_ASPECTS, GRANTING_ASPECTS
@@ -46,7 +46,7 @@ def test_every_aspect_declares_all_that_is_required() -> None:
         options = aspect.options
         assert all((options.lane, options.backlog, options.merge, options.owner)), aspect
         assert bool(options.deletion) == (aspect in STRATEGY_ASPECTS), aspect
-        assert bool(options.retention) == (aspect.lane in COMPACTABLE_LANES), aspect
+        assert bool(options.retention) == (aspect.lane in PRUNABLE_LANES), aspect
         assert bool(options.write.role) == options.HasField("write"), aspect
         assert all(options.write.autonomy), aspect
 
@@ -96,7 +96,7 @@ def test_released_aspects_are_treated_as_they_were() -> None:
 def test_an_aspect_reads_its_value(root: MemoryController) -> None:
     key, spec = Key(ROOT, "policies/p", POLICY), policy_pb2.PolicySpec(version="1")
     assert POLICY.read(root.state, ROOT, "policies/p") is key.read(root.state) is None
-    with pytest.raises(NotFound, match="no policy of policies/p"):
+    with pytest.raises(NotFound, match="policy of policies/p not found"):
         POLICY.require(root.state, ROOT, "policies/p")
     root.submit(lambda proposal: proposal.write(*key, spec, principal="user:a"))
     assert POLICY.read(root.state, ROOT, "policies/p") == key.require(root.state) == spec

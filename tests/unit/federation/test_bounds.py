@@ -155,7 +155,7 @@ def test_a_branch_that_the_controller_above_does_not_hold_has_no_effect(tree: Tr
             events=[event],
             seal=seal(tree.zone.signer, stream, number, chain),
         )
-        assert taken(observer, run) is Receipt.TAKEN
+        assert taken(observer, run) is Receipt.ACCEPTED
     tree.zone.write_policy(ZONE, "v1")
     tree.zone.write_policy(ZONE, "v2")
     tree.region.receive_from(tree.zone)
@@ -238,7 +238,7 @@ def test_a_sealed_controller_goes_on_under_a_new_incarnation_with_a_key_granted_
     tree.region.receive_from(tree.zone)
     tree.region.expel(tree.zone.name, {})
     tree.zone.receive_from(tree.region)
-    with pytest.raises(SigningKeyNotActive, match="sealed"):
+    with pytest.raises(SigningKeyNotActive, match="revoked"):
         tree.zone.write_policy(ZONE, "again")
     stolen, tree.zone.signer = tree.zone.signer, Ed25519Signer.generate()
     tree.zone.go_on()

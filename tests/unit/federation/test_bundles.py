@@ -76,7 +76,7 @@ def test_a_bundle_brings_what_a_session_would(
         root.write_policy("global", f"v{number}")
         region.write_policy("region-a", f"w{number}")
     runs = list(selected(region, up(region), {}))
-    assert set(take_in(root, region.name, runs)) <= {Receipt.TAKEN, Receipt.REPEATED}
+    assert set(take_in(root, region.name, runs)) <= {Receipt.ACCEPTED, Receipt.DUPLICATE}
     for stream, held in region.state.streams.items():
         if up(region).is_sent(stream):
             assert root.state.received(stream) == held.received
@@ -266,7 +266,7 @@ def test_what_is_read_again_is_taken_without_being_computed_again(
     for run in new:
         found = again.verify_run(run)
         assert found is not None
-        assert root.submit(lambda p: p.receive(region.name, run, found)) is Receipt.TAKEN  # noqa: B023
+        assert root.submit(lambda p: p.receive(region.name, run, found)) is Receipt.ACCEPTED  # noqa: B023
     assert {stream for stream in region.state.streams if up(region).is_sent(stream)} <= {
         stream
         for stream, held in root.state.streams.items()

@@ -98,9 +98,9 @@ def test_runs_that_wait_and_refused_ones_are_remembered() -> None:
         return receipt
 
     runs = [run for commit in zone.commits for run in commit.runs]
-    assert receive(runs[-1]) is Receipt.TAKEN
+    assert receive(runs[-1]) is Receipt.ACCEPTED
     for run in (run for commit in root.commits for run in commit.runs):
-        assert receive(run) is Receipt.TAKEN
+        assert receive(run) is Receipt.ACCEPTED
     region.write_policy("region-a", "v1")
     forged = event_pb2.Run()
     forged.CopyFrom(region.commits[-1].runs[-1])

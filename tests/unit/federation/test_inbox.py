@@ -5,7 +5,7 @@ import pytest
 from federation.errors import InvalidWrite, PeerError
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.sync.inbox import Inbox
+from federation.sync.intake import Inbox
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2

@@ -138,7 +138,10 @@ def test_two_claims_are_not_judged_in_one_commit(
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
     [run] = own_runs(a)
-    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.full)) == (Receipt.TAKEN, True)
+    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.full)) == (
+        Receipt.ACCEPTED,
+        True,
+    )
 
 
 def test_a_loser_that_is_already_stored_is_not_passed_on(
@@ -219,7 +222,7 @@ def test_no_number_of_stored_streams_ends_a_session(
         b.declare(f"d{number}", "b")
     sync(b, root)
     assert len(root.state.authority.children_of("b")) == 5
-    monkeypatch.setattr("federation.sync.inbox.MAX_STREAMS", 2)
+    monkeypatch.setattr("federation.sync.intake.MAX_STREAMS", 2)
     for number in range(5):
         b.write_policy(f"d{number}", "later")
     sync(b, root)

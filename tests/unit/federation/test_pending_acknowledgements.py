@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.sync import pending_acknowledgements
-from federation.sync.pending_acknowledgements import PendingAcknowledgements
+from federation.sync import acknowledgement
+from federation.sync.acknowledgement import PendingAcknowledgements
 
 STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.TELEMETRY)
 OTHER = StreamId("edge-a2", Origin("edge-a2-control", 1), Lane.TELEMETRY)
@@ -62,7 +62,7 @@ def test_an_event_received_later_does_not_count_before_it_is_received() -> None:
 
 
 def test_beyond_the_bound_nothing_more_is_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending_acknowledgements, "MAX_CHUNKS", 2)
+    monkeypatch.setattr(acknowledgement, "MAX_CHUNKS", 2)
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 3, ["a", "b"])
     waiting.hold(STREAM, 6, ["c"])

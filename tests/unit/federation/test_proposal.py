@@ -209,13 +209,13 @@ def test_reverting_drops_received_and_refused_runs_too(
     proposal = proposal_of(root)
     mark = proposal.mark()
     assert proposal.receive("x", bad) is Receipt.QUARANTINED
-    assert proposal.receive("x", good) is Receipt.TAKEN
+    assert proposal.receive("x", good) is Receipt.ACCEPTED
 
     proposal.revert(mark)
 
     assert proposal.empty
     assert proposal.mark() == mark
-    assert proposal.receive("x", good) is Receipt.TAKEN
+    assert proposal.receive("x", good) is Receipt.ACCEPTED
 
 
 def test_reverting_a_grant_lets_the_proposal_take_more(root: MemoryController) -> None:

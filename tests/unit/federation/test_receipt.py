@@ -61,10 +61,10 @@ def sealed(
 def test_run_is_taken_once(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     proposal = proposal_of(root)
-    assert proposal.receive("x", last_run(region)) is Receipt.TAKEN
-    assert proposal.receive("x", last_run(region)) is Receipt.REPEATED
+    assert proposal.receive("x", last_run(region)) is Receipt.ACCEPTED
+    assert proposal.receive("x", last_run(region)) is Receipt.DUPLICATE
     root.receive_from(region)
-    assert root.submit(lambda p: p.receive("x", last_run(region))) is Receipt.REPEATED
+    assert root.submit(lambda p: p.receive("x", last_run(region))) is Receipt.DUPLICATE
 
 
 def test_runs_of_one_stream_may_share_a_commit(
@@ -75,7 +75,7 @@ def test_runs_of_one_stream_may_share_a_commit(
     region.write_policy("region-a", "v2")
     second = last_run(region)
     receipts = root.submit(lambda p: [p.receive("x", first), p.receive("x", second)])
-    assert receipts == [Receipt.TAKEN, Receipt.TAKEN]
+    assert receipts == [Receipt.ACCEPTED, Receipt.ACCEPTED]
     winner = root.state.winner(POLICY)
     assert winner is not None
     assert winner.body().version == "v2"
@@ -172,7 +172,7 @@ def test_own_events_of_an_earlier_incarnation_are_taken_back_under_a_known_key(
     successor = MemoryController(region.name, "region-a", root.root_signer, incarnation=2)
     assert successor.submit(lambda p: p.receive(root.name, run)) is Receipt.KEY_AWAITED
     successor.receive_from(root)
-    assert successor.submit(lambda p: p.receive(root.name, run)) is Receipt.TAKEN
+    assert successor.submit(lambda p: p.receive(root.name, run)) is Receipt.ACCEPTED
     assert successor.state.winner(POLICY) is not None
     assert dict(successor.replayed().table.items()) == dict(successor.state.table.items())
 

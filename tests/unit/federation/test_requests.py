@@ -37,7 +37,7 @@ def test_requests_of_others_are_other_requests() -> None:
 
 
 def test_beyond_the_bound_the_oldest_are_forgotten() -> None:
-    requests = IdempotencyCache(bound=2)
+    requests = IdempotencyCache(capacity=2)
     for number in range(1, 5):
         note(requests, f"r{number}", number)
     assert len(requests) == 2

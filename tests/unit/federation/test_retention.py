@@ -11,7 +11,7 @@ from federation.events.chain import REMOVED
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
-from federation.storage.retention import SupersededEventFinder, can_compact, compact_commits
+from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.sync.fork_search import PeerPosition, has_position
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from souverix.internal.v1 import event_pb2
@@ -37,12 +37,12 @@ def keep_days(controller: MemoryController, days: int) -> int:
     """Removes what was replaced more than some days ago. Returns how many events that were."""
     cutoff_ms = controller.now_ms - days * DAY_MS
     superseded = SupersededEventFinder(
-        partial(can_compact, controller.state, controller.identity.domain),
+        partial(can_prune_stream, controller.state, controller.identity.domain),
         lambda stream, event, aspect, time_ms: time_ms < cutoff_ms,
     )
     for commit in reversed(controller.commits):
         superseded.scan(commit)
-    controller.commits = compact_commits(controller.commits, superseded.events)
+    controller.commits = prune_commits(controller.commits, superseded.events)
     return sum(map(len, superseded.events.values()))
 
 
@@ -115,7 +115,7 @@ def test_a_peer_that_was_away_for_longer_gets_the_present_values(
         report(region, f"v{number}", node=f"n{number % 2}")
     keep_days(region, 1)
     _, above = connected(region, root)
-    assert set(above.receipts) == {Receipt.TAKEN}
+    assert set(above.receipts) == {Receipt.ACCEPTED}
     ours = {key: raw for key, raw in view(region.state).items() if key.domain == "region-a"}
     theirs = {key: raw for key, raw in view(root.state).items() if key.domain == "region-a"}
     assert ours == theirs
@@ -157,7 +157,7 @@ def test_only_who_has_a_say_may_leave_events_out(
     assert region.submit(lambda p: p.receive(zone.name, run)) is Receipt.QUARANTINED
     assert region.last_applied is not None
     assert region.last_applied.quarantined == [(reports_of(root), EVENTS_REMOVED)]
-    assert region.submit(lambda p: p.receive(root.name, run)) is Receipt.TAKEN
+    assert region.submit(lambda p: p.receive(root.name, run)) is Receipt.ACCEPTED
 
 
 @pytest.mark.parametrize("written_after_the_restore", [False, True])

@@ -35,7 +35,7 @@ def test_the_root_adopts_the_version_that_the_revocation_names(lost_writes: int)
     tree = forked(lost_writes)
     tree.region.expel(tree.zone.name)
     _, above = connected(tree.region, tree.root)
-    assert set(above.receipts) == {Receipt.TAKEN}
+    assert set(above.receipts) == {Receipt.ACCEPTED}
     assert above.closed or above.session.scope.state.validity.needs_rebuild
 
     below, above = connected(tree.region, tree.root)

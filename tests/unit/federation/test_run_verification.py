@@ -97,7 +97,7 @@ def test_findings_on_the_chain_at_hand_are_taken_over(
     run = new_run(region)
     findings = found(root, run)
     proposal = Proposal(root.state, root.identity, root.clock, root.signer, root.now_ms)
-    assert proposal.receive("a peer", run, findings) is Receipt.TAKEN
+    assert proposal.receive("a peer", run, findings) is Receipt.ACCEPTED
     built = proposal.build(bytes(16), "r1", 1)
     (received,) = built.prepared.values()
     assert received.writes is findings.writes
@@ -108,15 +108,15 @@ def test_a_run_may_be_examined_before_the_one_it_follows_is_committed(
 ) -> None:
     first, second = new_run(region, "v1"), new_run(region, "v2")
     early = found(root, second, follows=first.seal.chain_hash)
-    assert receipt(root, first, found(root, first)) is Receipt.TAKEN
-    assert receipt(root, second, early) is Receipt.TAKEN
+    assert receipt(root, first, found(root, first)) is Receipt.ACCEPTED
+    assert receipt(root, second, early) is Receipt.ACCEPTED
 
 
 def test_findings_made_on_another_chain_do_not_count(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = new_run(region)
-    assert receipt(root, run, found(root, run, follows=bytes(32))) is Receipt.TAKEN
+    assert receipt(root, run, found(root, run, follows=bytes(32))) is Receipt.ACCEPTED
 
 
 def test_findings_on_another_run_do_not_count(
@@ -135,6 +135,6 @@ def test_a_key_that_came_after_the_examination_counts(
     assert findings.is_chain_valid
     assert not findings.is_seal_valid
     other.receive_from(root)
-    assert receipt(other, run, findings) is Receipt.TAKEN
+    assert receipt(other, run, findings) is Receipt.ACCEPTED
     winner = other.state.winner(Key("region-a", "policies/p1", POLICY))
     assert winner is not None

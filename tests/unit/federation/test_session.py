@@ -158,7 +158,7 @@ def test_session_goes_on_where_a_cut_one_left_off(
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30
-    assert set(above.receipts) == {Receipt.TAKEN}
+    assert set(above.receipts) == {Receipt.ACCEPTED}
 
 
 def test_relay_passes_a_grandchilds_events_on_untouched(root: MemoryController) -> None:

@@ -127,7 +127,7 @@ def test_telemetry_is_acknowledged_once_its_blobs_are_here_and_holds_no_credit(
     root: MemoryController,
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root, parent_settings={"keeps_values": True})
+    below, above = connected(region, root, parent_settings={"stores_blobs": True})
     above.carry_out(above.session.values_compared(root.now_ms))
     stream = write_inventory(region, "region-a", "first")
     write_inventory(region, "region-a", "second")
@@ -152,7 +152,7 @@ def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(
     region = controller_below(root, "region-a-control", "region-a")
     stream = write_inventory(region, "region-a", "first")
     connected(region, root)
-    below, above = connected(region, root, parent_settings={"keeps_values": True})
+    below, above = connected(region, root, parent_settings={"stores_blobs": True})
     assert stream not in below.session.acked
     assert all(stream not in each.positions for each in below.acknowledged)
     assert not below.runs_sent()

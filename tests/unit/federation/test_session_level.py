@@ -97,5 +97,5 @@ def test_silent_peer_is_given_up(root: MemoryController, stage: str) -> None:
     region.now_ms += 3 * HEARTBEAT_MS
     below.tick()
     assert below.closed is not None
-    assert "silent" in below.closed.message
+    assert "timed out" in below.closed.message
     assert below.session.phase is SyncPhase.CLOSED

@@ -10,8 +10,8 @@ import pytest
 
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
+from federation.sync.intake import SLOW_LINK_AFTER_MS
 from federation.sync.link.transport import MAX_FRAME_BYTES
-from federation.sync.replay import SLOW_LINK_AFTER_MS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import node_pb2

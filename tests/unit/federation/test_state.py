@@ -88,7 +88,7 @@ def test_replay_of_the_log_makes_the_same_state(
 
 
 def test_commit_out_of_order_is_a_corrupt_log(root: MemoryController) -> None:
-    with pytest.raises(CorruptLog, match="commit 0 follows 0"):
+    with pytest.raises(CorruptLog, match="expected commit 1, got commit 0"):
         root.state.apply(0, root.commits[0])
 
 
@@ -98,7 +98,7 @@ def test_commit_with_a_gap_in_a_stream_is_a_corrupt_log(root: MemoryController) 
     commit.CopyFrom(root.commits[-1])
     commit.offset += 1
     commit.runs[0].first_sequence += 5
-    with pytest.raises(CorruptLog, match="follows"):
+    with pytest.raises(CorruptLog, match="expected event"):
         root.state.apply(commit.offset, commit)
 
 

@@ -116,7 +116,7 @@ def test_subject_that_was_never_met_cannot_be_cooled(table: SubjectTable) -> Non
 def test_without_a_store_a_cooled_subject_is_reported_as_lost() -> None:
     table = SubjectTable()
     table.put_cold(ZONE, NODE)
-    with pytest.raises(CorruptStore, match="nodes/n1 of edge-a1 was evicted"):
+    with pytest.raises(CorruptStore, match="nodes/n1 in domain edge-a1 was evicted"):
         table.siblings(SPEC)
 
 

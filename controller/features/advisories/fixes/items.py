@@ -23,7 +23,7 @@ from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from federation.events import aspects
 from federation.events.identifiers import Aspect
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.formatting import counted
 
 #: Seconds between two looks for changes.
@@ -94,7 +94,7 @@ class VulnerabilityItems:
                         self._queue.done(key, max(POLL_S, rest_s))
                 await self._queue.wait()
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         self._commits += bool(applied.of(*_OF_OFFERS))
 
     async def _refresh(self) -> None:

@@ -13,7 +13,8 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.v1 import vex_pb2
 
 DOCUMENT: Final = ResourceKind(vex_pb2.VexDocument, "vex-documents", aspects.VEX_DOCUMENT)
@@ -51,7 +52,7 @@ class LiveSuppressions:
         self._made_ms = 0
 
     @staticmethod
-    def is_changed_by(applied: Applied) -> bool:
+    def is_changed_by(applied: AppliedCommit) -> bool:
         """Tells whether a commit may change the suppressions."""
         return bool(
             applied.of(DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY)

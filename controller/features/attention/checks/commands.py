@@ -22,7 +22,7 @@ from controller.fleet.facts import (
 from federation.events.aspects import DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.formatting import enum_name
 from souverix.v1 import attention_pb2, command_pb2
 
@@ -75,7 +75,7 @@ class CommandFailures(Tracker):
         super().__init__(facts)
         self._failures: dict[str, _Failures] = {}
 
-    def touched(self, applied: Applied) -> Iterable[str]:
+    def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
         return [f"{key.domain}/{key.subject}" for key in applied.of(DELIVERY)]
 

@@ -29,7 +29,8 @@ from federation.events.aspects import (
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Key
-from federation.state.state import Applied, AuditItem
+from federation.state.applied import AppliedCommit
+from federation.state.state import AuditItem
 from souverix.v1 import attention_pb2, audit_pb2
 
 CONFLICT_OPEN = AttentionKind(
@@ -105,7 +106,7 @@ class OpenConflicts(Tracker):
         super().__init__(facts)
         self._open_keys: set[Key] = set()
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
         conflicts = get_conflict_ledger(self.facts)
         for key in applied.of(CONFLICT):
@@ -169,7 +170,7 @@ class LateWrites(Tracker):
         super().__init__(facts)
         self._entries: dict[str, AuditItem] = {}
 
-    def touched(self, applied: Applied) -> Iterable[str]:
+    def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
         return self._note(applied.audits)
 

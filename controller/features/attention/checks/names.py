@@ -16,8 +16,8 @@ from controller.fleet.facts import (
     is_retired,
 )
 from federation.events import aspects
+from federation.state.applied import AppliedCommit
 from federation.state.names import COLLECTION, collision_key, domains_with_collision, is_declined
-from federation.state.state import Applied
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2
 
@@ -33,7 +33,7 @@ NAME_COLLISION = AttentionKind(
 class NameCollisions(Tracker):
     """Its sources are "{domain}/{subject}": the domain that records the clash, and the subject that lost its id."""
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
         for key in applied.of(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")

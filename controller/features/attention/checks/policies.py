@@ -32,7 +32,7 @@ from controller.fleet.revisions.history import (
     history_of,
 )
 from federation.events.aspects import DOMAIN_SPEC
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
 from souverix.versions import is_downgrade
 
@@ -65,7 +65,7 @@ ZONE_PATCH_OBSOLETE = AttentionKind(
 class Policies(Tracker):
     """Checks policies, including deleted ones. Its sources are "{domain}/{policy}"."""
 
-    def touched(self, applied: Applied) -> Iterable[str]:
+    def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`. A zone can abort an inherited policy, and a zone patch depends on inherited ones."""
         if applied.authority_changed:
             return self.everything()

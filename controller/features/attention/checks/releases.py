@@ -20,7 +20,7 @@ from controller.fleet.supply.missing_content import (
 )
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import ARTIFACT, EXISTENCE, RELEASE_CLAIM
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
 
 RELEASE_REJECTED = AttentionKind(
@@ -71,7 +71,7 @@ ARTIFACT_HELD_BACK = AttentionKind(
 class HeldBackArtifacts(Tracker):
     """Its sources are the domains that have artifacts."""
 
-    def touched(self, applied: Applied) -> Iterable[str]:
+    def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
         if applied.authority_changed:
             return self.everything()

@@ -53,8 +53,8 @@ from controller.sync.content.stored_sboms import DeclaredSbom, find_declared_sbo
 from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY, PLACEMENT
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
-from federation.state.state import Applied
 
 _log = logging.getLogger(__name__)
 
@@ -232,7 +232,7 @@ class LiveSboms:
     def _subjects(self) -> Iterator[str]:
         return (subject for _, subject in self._replica.state.subjects_everywhere("nodes"))
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         keys = applied.of(INVENTORY, PLACEMENT, EXISTENCE)
         self._queue.add_all(subject for _, subject, _ in keys if subject.startswith("nodes/"))
         artifacts = applied.of(ARTIFACT, EXISTENCE)

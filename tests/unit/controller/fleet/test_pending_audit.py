@@ -4,7 +4,8 @@ from controller.fleet.pending_audit import MAX_GROUPS, RUN_QUARANTINED, PendingA
 from federation.events.aspects import AUDIT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.state.state import Applied, AuditItem
+from federation.state.applied import AppliedCommit
+from federation.state.state import AuditItem
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import root_controller
@@ -24,13 +25,13 @@ def audit_item(controller: str, record: audit_pb2.AuditRecord) -> AuditItem:
 def test_facts_are_untold_until_this_controllers_own_audit_entry_is_applied() -> None:
     state = root_controller().state
     facts = PendingAudit(state)
-    facts.record_commit(Applied(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    facts.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     [record] = facts.records(10)
     assert (record.suppressed_count, record.action) == (3, RUN_QUARANTINED)
 
-    facts.record_commit(Applied(2, audits=[audit_item("someone-else", record)]))
+    facts.record_commit(AppliedCommit(2, audits=[audit_item("someone-else", record)]))
     assert facts.records(10) == [record]
-    late = Applied(3, quarantined=[(stream_of(1), "SEAL_INVALID")])
+    late = AppliedCommit(3, quarantined=[(stream_of(1), "SEAL_INVALID")])
     late.audits.append(audit_item(state.controller, record))
     facts.record_commit(late)
     assert [r.suppressed_count for r in facts.records(10)] == [1]
@@ -39,7 +40,9 @@ def test_facts_are_untold_until_this_controllers_own_audit_entry_is_applied() ->
 def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
     facts = PendingAudit(root_controller().state)
     for number in range(MAX_GROUPS + 50):
-        facts.record_commit(Applied(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
+        facts.record_commit(
+            AppliedCommit(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")])
+        )
     assert len(facts.unaudited) == MAX_GROUPS + 1
     rest = facts.records(MAX_GROUPS + 1)[-1]
     assert (rest.reason, rest.suppressed_count) == ("MANY_STREAMS", 50)
@@ -47,7 +50,7 @@ def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
 
 def test_what_is_untold_outlasts_a_restart() -> None:
     facts = PendingAudit(root_controller().state)
-    facts.record_commit(Applied(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    facts.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     again = PendingAudit(root_controller().state)
     again.restore(facts.stored())
     assert again.unaudited == facts.unaudited

@@ -13,7 +13,7 @@ from controller.fleet.connectivity.timing import DIALS_PER_S
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
 from controller.nodelink.link import MAX_OUTBOX_FRAMES
 from federation.events.aspects import EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
@@ -333,7 +333,7 @@ async def test_transitions_of_many_nodes_share_commits(served: Controller) -> No
         await served.create_node(node)
     commits: list[int] = []
 
-    def note(applied: Applied) -> None:
+    def note(applied: AppliedCommit) -> None:
         changed = [key for key in applied.keys if key.aspect == "link_state"]
         if changed:
             commits.append(len(changed))

@@ -6,15 +6,15 @@ import pytest
 
 from controller.errors.exceptions import SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 
 
 async def test_watcher_gets_every_commit_from_its_subscription_on_in_order() -> None:
     changes = Changes()
-    changes.publish(Applied(0))
+    changes.publish(AppliedCommit(0))
     with changes.subscribe() as subscription:
         for offset in (1, 2, 3):
-            changes.publish(Applied(offset))
+            changes.publish(AppliedCommit(offset))
         commits = subscription.commits()
         assert [(await anext(commits)).offset for _ in range(3)] == [1, 2, 3]
         await commits.aclose()
@@ -23,7 +23,7 @@ async def test_watcher_gets_every_commit_from_its_subscription_on_in_order() -> 
 async def test_watchers_do_not_share_a_queue() -> None:
     changes = Changes()
     with changes.subscribe() as one, changes.subscribe() as other:
-        changes.publish(Applied(0))
+        changes.publish(AppliedCommit(0))
         for subscription in (one, other):
             applied = await subscription.next(1)
             assert applied is not None
@@ -41,7 +41,7 @@ async def test_waiting_watcher_is_woken() -> None:
     with changes.subscribe() as subscription:
         waiting = asyncio.ensure_future(subscription.next(10))
         await asyncio.sleep(0)
-        changes.publish(Applied(4))
+        changes.publish(AppliedCommit(4))
         applied = await waiting
         assert applied is not None
         assert applied.offset == 4
@@ -51,13 +51,13 @@ async def test_watcher_that_lags_too_far_is_dropped_and_holds_nobody_up() -> Non
     changes = Changes()
     with changes.subscribe() as slow, changes.subscribe() as quick:
         for offset in range(MAX_LAG_COMMITS + 1):
-            changes.publish(Applied(offset))
+            changes.publish(AppliedCommit(offset))
             await quick.next(1)
         with pytest.raises(SlowWatcher):
             await slow.next(1)
         with pytest.raises(SlowWatcher):
             await anext(slow.commits())
-        changes.publish(Applied(MAX_LAG_COMMITS + 1))
+        changes.publish(AppliedCommit(MAX_LAG_COMMITS + 1))
         assert await quick.next(1) is not None
 
 
@@ -65,7 +65,7 @@ async def test_watcher_that_lags_as_far_as_allowed_loses_nothing() -> None:
     changes = Changes()
     with changes.subscribe() as subscription:
         for offset in range(MAX_LAG_COMMITS):
-            changes.publish(Applied(offset))
+            changes.publish(AppliedCommit(offset))
         got = [await subscription.next(1) for _ in range(MAX_LAG_COMMITS)]
         assert [a.offset for a in got if a is not None] == list(range(MAX_LAG_COMMITS))
 
@@ -74,8 +74,8 @@ async def test_ended_subscription_and_listener_hear_no_more() -> None:
     changes = Changes()
     heard: list[int] = []
     with changes.subscribe() as subscription, changes.listen(lambda a: heard.append(a.offset)):
-        changes.publish(Applied(0))
-    changes.publish(Applied(1))
+        changes.publish(AppliedCommit(0))
+    changes.publish(AppliedCommit(1))
     assert heard == [0]
     assert await subscription.next(1) is not None
     assert await subscription.next(0.01) is None
@@ -93,7 +93,7 @@ async def test_a_watcher_that_is_ended_by_the_very_commit_it_hears_of_ends() -> 
     watching = asyncio.create_task(watch())
     for _ in range(3):  # Until it waits, with whatever it waits by.
         await asyncio.sleep(0)
-    changes.publish(Applied(1))
+    changes.publish(AppliedCommit(1))
     asyncio.get_running_loop().call_soon(watching.cancel)
     done, _ = await asyncio.wait({watching}, timeout=5)
     assert done

@@ -14,7 +14,7 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
 from federation.events.aspects import NODE_ASSIGNMENT
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import assignment_pb2
 from tests.examples import examples
 from tests.unit.controller.fleet.twin import drift_steps
@@ -76,7 +76,7 @@ def test_a_policy_makes_nodes_below_be_read_again_and_tells_of_those_that_change
     for _ in range(200):
         followed.step()
     followed.settle()
-    told: list[Applied] = []
+    told: list[AppliedCommit] = []
     with followed.changes.subscribe(views=True) as subscription:
         subscription.offer = told.append  # type: ignore[method-assign,assignment]
         before = contents(followed.live.columns)

@@ -33,7 +33,8 @@ from controller.replica.journal import (
 from federation.errors import AlreadyExists, CorruptLog, EtagMismatch
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Identity, Key
-from federation.state.state import Applied, FederationState
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -56,12 +57,12 @@ class Bench:
         self.log = log
         self.lease = lease
         self.state = FederationState(ME.controller, Ed25519Verifier(), ROOT_KEY)
-        self.applied: list[tuple[Applied, event_pb2.Commit, int]] = []
+        self.applied: list[tuple[AppliedCommit, event_pb2.Commit, int]] = []
         self.journal: Journal
         self.under_way: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.fault: Exception | None = None
 
-    def _on_applied(self, applied: Applied, commit: event_pb2.Commit, size: int) -> None:
+    def _on_applied(self, applied: AppliedCommit, commit: event_pb2.Commit, size: int) -> None:
         if self.fault is not None:
             raise self.fault
         self.applied.append((applied, commit, size))

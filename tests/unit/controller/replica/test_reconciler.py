@@ -14,7 +14,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import ROOT
@@ -49,7 +49,7 @@ class Copier(Reconciler[str]):
     def _originals(self) -> Iterator[str]:
         return (s for s in self.state.subjects_of(ROOT, "policies") if s.startswith("policies/p"))
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         for key in applied.of(POLICY):
             if key.subject.startswith("policies/p"):
                 self.queue.add(key.subject)

@@ -11,7 +11,7 @@ from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
 from controller.rpc.watching import Watch, WatchEvent, fully_applied_offset
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
-from federation.state.state import Applied
+from federation.state.applied import AppliedCommit
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
@@ -28,7 +28,7 @@ class Specs:
     def items(self) -> Iterable[str]:
         return sorted(self._state.subjects_of("global", "nodes"))
 
-    def touched(self, applied: Applied) -> Iterable[str]:
+    def touched(self, applied: AppliedCommit) -> Iterable[str]:
         return [key.subject for key in applied.keys if key.aspect == "node_spec"]
 
     def keys(self, item: str) -> Iterable[Key]:
@@ -131,7 +131,7 @@ async def test_slow_watcher_gets_a_token_before_it_is_dropped() -> None:
     steps = watch(root, changes).steps("", 60.0)
     await anext(steps)
     for number in range(MAX_LAG_COMMITS + 1):
-        changes.publish(Applied(number))
+        changes.publish(AppliedCommit(number))
 
     bookmark = await anext(steps)
 

@@ -19,7 +19,7 @@ from controller.rpc import past
 from controller.rpc.paging import encode_token, query_digest
 from federation.errors import NotFound
 from federation.events.aspects import ACTUAL_STATE
-from federation.storage.retention import SupersededEventFinder, compact_commits
+from federation.storage.retention import SupersededEventFinder, prune_commits
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2
 from tests.components import app, running_app
@@ -299,7 +299,7 @@ async def test_a_list_says_until_when_it_is_incomplete_and_invents_nothing(
         )
         for commit in reversed(commits[:100]):
             old.scan(commit)
-        commits[:] = compact_commits(commits, old.events)
+        commits[:] = prune_commits(commits, old.events)
     reply = await listed(root, "DRIFT", page_size=1)
     until_ms = reply.incomplete_until_time.ToMilliseconds()
     missing = [each for each in whole if each not in reply.events]

@@ -172,7 +172,7 @@ async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
 
 async def test_a_pending_run_is_listed_and_may_be_vouched_for(tree: Tree) -> None:
     run = zone_run(tree, Ed25519Signer.generate())
-    assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run)) is Receipt.TAKEN
+    assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run)) is Receipt.ACCEPTED
     [shown] = await held(tree.region)
     assert (shown.state, shown.reason) == (controller_pb2.BATCH_STATE_PENDING, "KEY_UNKNOWN")
     assert (shown.first_sequence, shown.last_sequence) == (1, 1)
