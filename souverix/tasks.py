@@ -1,7 +1,7 @@
 """Starts and supervises tasks, so that no task fails unobserved.
 
 asyncio reports a failed task only when the task is garbage collected, which may be never. See "How background work
-runs" in `docs/develop/architecture.md` for what to use instead of `asyncio.create_task`.
+runs" in `docs/develop/code.md` for what to use instead of `asyncio.create_task`.
 """
 
 from __future__ import annotations

@@ -17,11 +17,21 @@ DOCS = Path(__file__).parents[1] / "docs"
 _END = "the commands have ended"
 
 
+def read_section(page: str) -> str:
+    """Returns the text of `page.md`, or of the section `page.md#heading-anchor` including its subsections."""
+    path, _, anchor = page.partition("#")
+    text = (DOCS / path).read_text()
+    if not anchor:
+        return text
+    for heading in re.finditer(r"(?m)^(##+) (.*)", text):
+        if re.sub(r"[^\w -]", "", heading[2].lower()).replace(" ", "-") == anchor:
+            return re.split(rf"(?m)^#{{2,{len(heading[1])}}} ", text[heading.end() :])[0]
+    pytest.fail(f"{path} has no section #{anchor}")
+
+
 def commands_on(page: str) -> list[str]:
-    """Returns the blocks of a page that are fenced as `sh`, also those in lists, in their order."""
-    blocks = re.findall(
-        r"^( *)```sh\n(.*?)^\1```", (DOCS / page).read_text(), re.DOTALL | re.MULTILINE
-    )
+    """Returns the `sh` code blocks of a page, or of one section if `page` ends in `#heading-anchor`."""
+    blocks = re.findall(r"^( *)```sh\n(.*?)^\1```", read_section(page), re.DOTALL | re.MULTILINE)
     assert blocks, f"{page} has no commands"
     return [re.sub(f"(?m)^{indent}", "", commands) for indent, commands in blocks]
 

@@ -20,7 +20,7 @@ PIN = "only-for-a-trial"
 
 
 class SoftHsm:
-    """The files are those of docs/how-to/keep-keys-in-an-hsm.md."""
+    """The files are those of docs/security/hardware.md."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -1,5 +1,5 @@
 """Checks that the protobuf contract is compatible with its baseline, and that the baseline has all facts that decide
-about other events (docs/develop/change-the-contract.md).
+about other events (docs/develop/code.md).
 
 The baseline is the last commit that changed `proto/BASELINE`. Unlike a recorded hash, this survives a rebase.
 """

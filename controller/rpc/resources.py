@@ -1,7 +1,7 @@
 """Generic create, get, list, watch, update and delete handlers for resources (`controller/fleet/resource.py`).
 
 A subclass sets `kind` and overrides hooks for kind-specific behaviour. Its messages must use the API's standard fields:
-`domain`, `{resource}_id`, `spec`, `name`, `etag`, `update_mask` and `resume_token`. See docs/develop/add-a-resource.md
+`domain`, `{resource}_id`, `spec`, `name`, `etag`, `update_mask` and `resume_token`. See docs/develop/code.md
 for how to add a resource kind.
 """
 

@@ -1,4 +1,4 @@
-# A region with two replicas, three members of etcd and a console, below a small root controller: docs/how-to/run-in-containers.md.
+# A region with two replicas, three members of etcd and a console, below a small root controller: docs/deploy/automation.md.
 #   docker compose up --detach --wait
 
 name: souverix

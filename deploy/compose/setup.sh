@@ -1,6 +1,6 @@
 #!/bin/sh
 # Makes the keys, certificates and configurations of compose.yaml, once, each service's in a volume of its own. A real
-# federation keeps its root keys offline instead: docs/how-to/create-authorities.md.
+# federation keeps its root keys offline instead: docs/security/certificates.md.
 set -eu
 umask 077
 cd /config

@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus, for all controllers of a federation. docs/how-to/send-alerts.md explains how to use them.
+# Alerting rules for Prometheus, for all controllers of a federation. docs/operate/monitoring.md explains how to use them.
 #
 # Several controllers know the same problem, and each of them has several replicas. So most rules take the highest value
 # that any of them reports.

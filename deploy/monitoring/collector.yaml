@@ -1,5 +1,5 @@
 # An OpenTelemetry Collector that receives metrics by OTLP and exposes them to Prometheus.
-# Scrape it with `honor_labels: true`. See docs/how-to/send-alerts.md.
+# Scrape it with `honor_labels: true`. See docs/operate/monitoring.md.
 receivers:
   otlp:
     protocols:

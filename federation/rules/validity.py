@@ -3,7 +3,7 @@
 Some records, such as revocations, invalidate events retroactively. If such a record is found after the affected events
 were applied, the state must be rebuilt (`needs_rebuild`). The log is then replayed with the invalidations loaded in
 advance (`preloaded`). The result is final once the preloaded invalidations match those found in the log (see
-docs/develop/protocol/events.md).
+docs/design/sync-protocol.md).
 """
 
 from __future__ import annotations

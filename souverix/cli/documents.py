@@ -131,7 +131,7 @@ def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str,
         if document is not None:
             location = f"{file}, document {number}"
             with prefix_errors(location):
-                mapping = _encrypt_mapping(document, "it", encrypt)
+                mapping = _encrypt_mapping(document, "the document", encrypt)
             yield location, mapping
 
 
@@ -244,4 +244,4 @@ def parse_into(document: Any, message: Message, location: str, *, merge: bool = 
     except PARSE_ERRORS as error:
         descriptor: Any = message.DESCRIPTOR
         problem = next(field_errors(document, descriptor), str(error))
-        raise BadInput(f"{location}: {problem}", "correct the input") from error
+        raise BadInput(f"{location}: {problem}") from error

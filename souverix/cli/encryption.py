@@ -1,4 +1,4 @@
-"""Encrypts secret values for their target node or domain (docs/how-to/use-secrets.md)."""
+"""Encrypts secret values for their target node or domain (docs/use/policies.md)."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def _fetch_node_key(session: Session, name: str) -> PublicKey:
                 f"failed to verify the encryption key for node {node}: {error}",
                 "do not send the secret; check the node certificate and restart the agent",
             ) from error
-        verification = str(owner)
+        verification = f"signed by {owner}"
     session.output.note(
         f"encrypting secrets with key {key_id_of(key)} of node {node}, {verification}"
     )

@@ -7,7 +7,7 @@ from typing import Self
 
 
 class ExitCode(IntEnum):
-    """An exit code and its meaning. Keep in sync with docs/how-to/use-the-command-line.md."""
+    """An exit code and its meaning. Keep in sync with docs/use/cli.md."""
 
     meaning: str
 
@@ -17,7 +17,7 @@ class ExitCode(IntEnum):
         member._value_, member.meaning = code, meaning
         return member
 
-    OK = 0, "done"
+    OK = 0, "success"
     FAILED = 1, "general failure, or a command failed on a target node"
     USAGE = 2, "invalid input; nothing was changed"
     NOT_FOUND = 3, "resource not found"

@@ -1,7 +1,7 @@
 """Gives a kind of resource its commands `get`, `describe`, `create`, `set` and `delete`.
 
 A kind is declared by its message, the columns of its table and its options. `editing` and `waiting` add the other
-verbs. docs/develop/add-a-resource.md shows how to add a kind.
+verbs. docs/develop/code.md shows how to add a kind.
 """
 
 from __future__ import annotations

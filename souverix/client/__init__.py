@@ -1,4 +1,4 @@
-"""A client for the API of Souverix controllers. docs/how-to/use-the-api.md shows how to use it."""
+"""A client for the API of Souverix controllers. docs/use/api.md shows how to use it."""
 
 from grpc import StatusCode
 

@@ -203,7 +203,7 @@ class ContextsFile(NamedTuple):
             return cls(path, "", {})
         except (OSError, ValueError, TypeError) as error:
             raise BadInput(
-                f"{path}: {error}", "write the file as in docs/how-to/use-the-api.md"
+                f"{path}: {error}", "write the file as in docs/use/api.md"
             ) from error
         return cls(path, str(document.get("default", "")), contexts)
 

@@ -1,1 +1,1 @@
-"""The manifest of a release, `souverix.toml` (docs/reference/manifest.md). Nothing here imports protobuf or asyncio."""
+"""The manifest of a release, `souverix.toml` (docs/reference/updaters.md). Nothing here imports protobuf or asyncio."""

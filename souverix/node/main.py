@@ -82,7 +82,7 @@ node_options = combined(
     option("--software-version TEXT", "Reported version of that component."),
     option(
         "--measure PATH",
-        "File whose content the node attests (docs/how-to/attest-nodes.md). May be repeated.",
+        "File whose content the node attests (docs/security/hardware.md). May be repeated.",
         "measured_files",
         multiple=True,
     ),

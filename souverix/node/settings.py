@@ -97,7 +97,7 @@ _Program = Annotated[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecommissioningSettings:
-    """Programs that run when the node is decommissioned (docs/how-to/decommission-a-node.md). Without one, a person
+    """Programs that run when the node is decommissioned (docs/deploy/nodes.md). Without one, a person
     does the step.
     """
 
@@ -116,7 +116,7 @@ _Port = Annotated[int, Rule("a port from 1 to 65535", lambda port: 1 <= port <= 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TunnelSettings:
-    """What `souverixctl logs` and `port-forward` can reach (docs/how-to/look-into-a-node.md)."""
+    """What `souverixctl logs` and `port-forward` can reach (docs/use/commands.md)."""
 
     #: TCP ports of 127.0.0.1, by name, such as `{ ssh = 22 }`. Empty: none can be reached.
     ports: Annotated[dict[_Id, _Port], _FEW] = field(default_factory=dict)
@@ -148,16 +148,16 @@ class Settings:
     #: Instead of this table, `tls` and the option `--tls` can name a directory with identity.pem and roots.pem. Without
     #: either, there is no TLS, and only loopback addresses are accepted.
     tls: TrustFiles | None = None
-    #: Name of a component that has no updater (docs/how-to/manage-components.md). Empty: "app", if there is a
+    #: Name of a component that has no updater (docs/use/applications.md). Empty: "app", if there is a
     #: `software_version`.
     component_type: ComponentName = ""
     #: Reported version of that component.
     software_version: _Word = ""
     #: Files that the node attests besides its own program: those that decide what it does, not a directory tree.
     measured_files: Annotated[tuple[_File, ...], _FEW] = ()
-    #: The firmware's boot log. It is read only if the node's keys are in a TPM (docs/how-to/attest-the-boot.md).
+    #: The firmware's boot log. It is read only if the node's keys are in a TPM (docs/security/hardware.md).
     boot_log: _File = "/sys/kernel/security/tpm0/binary_bios_measurements"
-    #: What the fleet configures and updates on this node (docs/how-to/manage-components.md).
+    #: What the fleet configures and updates on this node (docs/use/applications.md).
     components: Components = field(default_factory=dict)
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)
     #: True: a service of its own updates the components (deploy/systemd/souverix-updates.service). Otherwise the agent
@@ -168,7 +168,7 @@ class Settings:
     secrets_directory: SecretsDirectory = ""
     uplink: LinkLimits = field(default_factory=LinkLimits)
     decommissioning: DecommissioningSettings = field(default_factory=DecommissioningSettings)
-    #: Scripts that operators may run on this node, by name (docs/how-to/send-commands.md).
+    #: Scripts that operators may run on this node, by name (docs/use/commands.md).
     scripts: Annotated[dict[_Id, _File], _FEW] = field(default_factory=dict)
     #: Logs that operators may collect: paths of files, and names of systemd units.
     logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()
@@ -176,7 +176,7 @@ class Settings:
     #: Unix socket on which programs of the node send events. Empty: they cannot.
     event_socket: _Socket = ""
     #: Connect only at intervals, and leave when nothing is left to do: the longest time between two visits, at most 30
-    #: days (docs/how-to/connect-at-intervals.md). 0: stay connected. Not for relays.
+    #: days (docs/deploy/nodes.md). 0: stay connected. Not for relays.
     connect_interval_s: Annotated[
         float, Rule("0, or from 1 to 2592000", lambda value: value == 0 or 1 <= value <= 2_592_000)
     ] = 0.0

@@ -1,4 +1,4 @@
-"""What declarations and manifests can say about an updater (docs/how-to/add-applications.md)."""
+"""What declarations and manifests can say about an updater (docs/use/applications.md)."""
 
 from __future__ import annotations
 

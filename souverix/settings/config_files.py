@@ -1,4 +1,4 @@
-"""What a node must know of configuration files even if it has none (docs/how-to/write-configuration-files.md)."""
+"""What a node must know of configuration files even if it has none (docs/use/policies.md)."""
 
 from __future__ import annotations
 

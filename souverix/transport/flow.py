@@ -1,7 +1,7 @@
 """Paces the frames of one stream, and sends large ones in fragments. Both ends of a node link or relay link have one.
 
 Frames are protobuf messages with the oneof `kind`, the kinds `fragment` and `receipt`, and the fields `position` and
-`last_fragment` (docs/develop/protocol/slow-node-links.md).
+`last_fragment` (docs/design/node-protocol.md).
 
 Only the bulk of a frame is fragmented. The frame itself follows with the last fragment, and has all that differs from
 stream to stream. So the next stream can continue where a cut has left off, and fences, seals and signatures are

@@ -2,5 +2,5 @@
 
 Only `channels` imports gRPC. The package has no clock: times are arguments.
 
-Each certificate names one domain, and is valid only in that domain's subtree: see docs/concepts/trust.md.
+Each certificate names one domain, and is valid only in that domain's subtree: see docs/security/certificates.md.
 """

@@ -1,6 +1,6 @@
 """The messages that agents sign, and the hashes in them, for agents and controllers.
 
-docs/develop/protocol/node-link.md describes the formats, and docs/develop/protocol/signed-messages.md that of
+docs/design/node-protocol.md describes the formats, and docs/design/node-protocol.md that of
 attestation statements.
 """
 

@@ -1,4 +1,4 @@
-"""How a controller authenticates its frames to an agent, through any relay. docs/develop/protocol/node-link.md
+"""How a controller authenticates its frames to an agent, through any relay. docs/design/node-protocol.md
 describes the formats.
 
 The controller signs the first frame of a stream, the challenge, with the key of its certificate. The hello and the

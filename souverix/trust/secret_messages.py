@@ -1,6 +1,6 @@
 """Secrets in messages: what a node is sent, and how a certificate confirms a public key for them.
 
-docs/develop/protocol/signed-messages.md describes the formats.
+docs/design/node-protocol.md describes the formats.
 """
 
 from __future__ import annotations

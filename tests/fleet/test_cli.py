@@ -1,4 +1,4 @@
-"""Each `souverixctl` verb prints what docs/how-to/use-the-command-line.md says, with the documented exit code."""
+"""Each `souverixctl` verb prints what docs/use/cli.md says, with the documented exit code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps of docs/how-to/attest-the-boot.md, with a real agent behind a relay, and swtpm."""
+"""The steps of docs/security/hardware.md, with a real agent behind a relay, and swtpm."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-REASONS = Path(__file__).parents[2] / "docs/develop/requirements/empty-fields.md"
+REASONS = Path(__file__).parents[2] / "docs/design/requirements.md"
 TOP, ZONE, NODE, RELAY = "global", "zone", "n1", "relay-1"
 BUILD = Signer("build")
 KINDS = {"app": "container-image", "system": "os-image"}

@@ -264,7 +264,7 @@ class Backups:
 
     def transfer_again(self) -> bool:
         """An operator sees a stream that waits for a term, and repeats the transfer that a second restore has lost
-        (docs/how-to/back-up.md). Returns whether there was one.
+        (docs/operate/disaster-recovery.md). Returns whether there was one.
         """
         leaders = [each.leader for each in self._fleet.controllers if each.leader is not None]
         waiting = {

@@ -53,7 +53,7 @@ def test_every_guide_is_in_the_navigation() -> None:
 def named_tests() -> Iterator[tuple[Path, str]]:
     """What the last columns of some pages name in backticks: files of tests, and after each the tests in it."""
     file = ROOT
-    for page in (DOCS / "concepts/promises.md", *DOCS.glob("develop/faults/*.md")):
+    for page in (DOCS / "concepts/architecture.md", *DOCS.glob("develop/faults/*.md")):
         for cell in re.findall(r"^\|.*(?<!\\)\|(.+)\|$", page.read_text(), re.MULTILINE):
             for name in re.findall(r"`([^` ]+)`", cell):
                 if "/" in name:

@@ -1,4 +1,4 @@
-"""The worked example of docs/develop/protocol/example.md, recomputed: every number it shows is what the code makes.
+"""The worked example of docs/design/sync-protocol.md, recomputed: every number it shows is what the code makes.
 
 Two domains, `global` and `edge-zone-a1` below it, each with its controller. Keys are made of repeated bytes and time is
 given, so that everything is the same every time.

@@ -61,7 +61,7 @@ REVIEWED = {
 
 
 def test_no_task_or_thread_is_unsupervised() -> None:
-    """Use a `TaskGroup` or `souverix.tasks`. See "How background work runs" in docs/develop/architecture.md."""
+    """Use a `TaskGroup` or `souverix.tasks`. See "How background work runs" in docs/develop/code.md."""
     found = {
         str(path.relative_to(ROOT)): len(starts)
         for package in ("controller", "souverix")

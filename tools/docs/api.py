@@ -140,7 +140,7 @@ def _index(contract: Contract) -> str:
         "# API reference",
         "",
         "The API is gRPC. Each page shows one file of `proto/souverix/`: its service, then its messages and enums.",
-        "[Use the API](../../how-to/use-the-api.md) introduces the core services, and has examples.",
+        "[Use the API](../../use/api.md) introduces the core services, and has examples.",
         "",
         "The column *caller* names the least role that the caller needs. The role must be valid in the domain of the",
         "request, unless the column names another one. Some methods are for machines only: controllers, nodes, relays,",

@@ -12,7 +12,7 @@ from tools.docs.markdown import table
 HEAD = """\
 # Attention kinds
 
-These are all kinds of items in the [attention queue](../concepts/attention.md). Their weights are
+These are all kinds of items in the [attention queue](../operate/monitoring.md). Their weights are
 [settings](settings.md#attention).
 
 - **Local** items are shown only by the controller that observes the cause, and not for past times. Its standby replicas

@@ -15,7 +15,7 @@ HEAD = """\
 Every error of a controller is a gRPC status with a `google.rpc.ErrorInfo` of the domain `souverix.controller`. Its
 `reason` is one of those below. `souverixctl` shows the reason, its details and the next step. So does
 `grpcurl -format-error`, without the next step. For problems that are no failed call, see
-[Troubleshoot](../how-to/troubleshoot.md).
+[Troubleshoot](../operate/troubleshooting.md).
 """
 
 #: The code whose errors reach callers.

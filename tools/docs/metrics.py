@@ -10,7 +10,7 @@ from tools.docs.markdown import escape, table
 HEAD = """\
 # Metrics
 
-[Export traces and metrics](../how-to/export-telemetry.md) shows how to turn these on. Prometheus replaces dots by `_`
+[Export traces and metrics](../operate/monitoring.md) shows how to turn these on. Prometheus replaces dots by `_`
 and adds the unit, as in `souverix_log_commit_duration_seconds`. Counters also get the suffix `_total`.
 """
 

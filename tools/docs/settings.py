@@ -22,7 +22,7 @@ HEAD = """\
 # Settings
 
 A configuration is a TOML file. Unknown settings and invalid values are refused. Names that end in `_s` are times in
-seconds. `souverixctl` has [options, variables and contexts](../how-to/use-the-command-line.md) instead.
+seconds. `souverixctl` has [options, variables and contexts](../use/cli.md) instead.
 """
 
 

@@ -234,7 +234,7 @@ def check_register(register: str, field: str) -> None:
     if not REGISTER_PATTERN.fullmatch(register):
         raise InvalidField(
             field,
-            f"{register[:80]!r} is no name of a register, such as agent.program (docs/how-to/attest-nodes.md)",
+            f"{register[:80]!r} is no name of a register, such as agent.program (docs/security/hardware.md)",
         )
 
 

@@ -1,4 +1,4 @@
-"""Verifies that a machine has a TPM, and that its keys are in it (docs/develop/protocol/tpm-enrollment.md)."""
+"""Verifies that a machine has a TPM, and that its keys are in it (docs/design/node-protocol.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Computes the present health of an edge. It is computed for each request and never stored.
 
 If a controller has no contact with a part of the fleet, the health there is unknown. Since when is taken from the
-connectivity of nodes and from the links between controllers (docs/concepts/connectivity.md).
+connectivity of nodes and from the links between controllers (docs/concepts/twins.md).
 """
 
 from __future__ import annotations

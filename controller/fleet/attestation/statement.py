@@ -43,7 +43,7 @@ REGISTER_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
 class StatementRejected(Exception):
-    """A statement was rejected before appraisal. See docs/develop/protocol/signed-messages.md for the `reason`
+    """A statement was rejected before appraisal. See docs/design/node-protocol.md for the `reason`
     values.
     """
 

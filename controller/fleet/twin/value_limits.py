@@ -1,4 +1,4 @@
-"""Policy limits on the values that a node's components measure and report (docs/how-to/manage-components.md).
+"""Policy limits on the values that a node's components measure and report (docs/use/applications.md).
 
 This module validates limits, selects the limit for each value, and computes how long a value stays within its limit.
 Drift is computed in `drift.py`.

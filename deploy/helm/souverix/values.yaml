@@ -1,4 +1,4 @@
-# One controller of a federation. docs/how-to/run-on-kubernetes.md shows how to make the Secrets, and complete examples.
+# One controller of a federation. docs/deploy/automation.md shows how to make the Secrets, and complete examples.
 
 image:
   repository: souverix

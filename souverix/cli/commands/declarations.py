@@ -1,4 +1,4 @@
-"""Converts between resources and declarative resource files (docs/how-to/manage-the-fleet-as-files.md)."""
+"""Converts between resources and declarative resource files (docs/use/policies.md)."""
 
 from __future__ import annotations
 

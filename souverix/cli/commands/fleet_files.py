@@ -1,6 +1,6 @@
 """`souverixctl diff`, `apply` and `export`, which manage the fleet declaratively.
 
-See docs/how-to/manage-the-fleet-as-files.md.
+See docs/use/policies.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Encrypts the secrets in resource files, so that the files can be committed (docs/how-to/share-a-secret.md)."""
+"""Encrypts the secrets in resource files, so that the files can be committed (docs/use/policies.md)."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def warnings_about_pins(settings_file: Path | None, settings: Settings) -> Itera
             message = f"{file} has no signer for the component {name}, so any release is installed"
             yield _warning(message, "add it to the components of a signer")
         elif problem := _reported_problem(Path(settings.state_dir), name):
-            yield _warning(f"{name} gets no release: {problem}", "see docs/how-to/pin-signers.md")
+            yield _warning(f"{name} gets no release: {problem}", "see docs/security/supply-chain.md")
 
 
 def _reported_problem(state_dir: Path, component: str) -> str:

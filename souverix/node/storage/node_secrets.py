@@ -1,4 +1,4 @@
-"""The node's key for secret values in its configurations, and what is done with it (docs/how-to/use-secrets.md).
+"""The node's key for secret values in its configurations, and what is done with it (docs/use/policies.md).
 
 The key is a file in the state directory. The agent makes and publishes it. The process that updates components reads
 it, so this module must not import gRPC, protobuf or asyncio.

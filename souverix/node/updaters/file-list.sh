@@ -1,7 +1,7 @@
 # Functions that list the files of a release, so that damage is noticed. `files` and `apt` include this file.
 # shellcheck shell=sh
 #
-# The first line of a list names the content from which the files came. docs/how-to/write-an-updater.md has the format.
+# The first line of a list names the content from which the files came. docs/reference/updaters.md has the format.
 # MUTABLE has patterns, separated by spaces, for the files that the component changes by itself. They are left out.
 
 is_mutable() { # NAME

@@ -1,6 +1,6 @@
 """Updates the components of a node, in a process of its own.
 
-The process calls the components' updaters (docs/how-to/manage-components.md). It needs the rights to install; the agent
+The process calls the components' updaters (docs/use/applications.md). It needs the rights to install; the agent
 does not. After any restart it continues the update. As a service of its own, it also goes on while the agent is
 restarted.
 

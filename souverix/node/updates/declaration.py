@@ -1,4 +1,4 @@
-"""The components in the agent's settings file (docs/how-to/manage-components.md)."""
+"""The components in the agent's settings file (docs/use/applications.md)."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ Components = Annotated[dict[ComponentName, ComponentSettings], max_entries(16), 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplicationSettings:
-    """The components that declarations may add to this node (docs/how-to/add-applications.md)."""
+    """The components that declarations may add to this node (docs/use/applications.md)."""
 
     #: The updaters that they may use. Empty: none may be added.
     updaters: tuple[Annotated[str, one_of(*UPDATERS)], ...] = ()

@@ -1,4 +1,4 @@
-"""Compares the files of a release with the list that its updater made (docs/how-to/write-an-updater.md).
+"""Compares the files of a release with the list that its updater made (docs/reference/updaters.md).
 
 An inspection reads only the files whose inode has changed. The kernel sets an inode's change time at each write, and
 no program can set it back. A failing disk changes no inode, so all files are read at the start and once a day.

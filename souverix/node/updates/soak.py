@@ -1,4 +1,4 @@
-"""Judges a component while its update soaks (docs/how-to/fall-back.md)."""
+"""Judges a component while its update soaks (docs/use/rollouts.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lets an updater know only of releases that the node's pinned signers have signed (docs/how-to/pin-signers.md).
+"""Lets an updater know only of releases that the node's pinned signers have signed (docs/security/supply-chain.md).
 
 The agent can forge the target, and also the record of an update in progress. So what was verified is written down where
 only the updating process can write, and each verb is compared with that. `verifier` checks the signatures.

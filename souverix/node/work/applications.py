@@ -1,4 +1,4 @@
-"""The names of the components that declarations have added to this node (docs/how-to/add-applications.md).
+"""The names of the components that declarations have added to this node (docs/use/applications.md).
 
 The updating process checks everything again, because it does not trust the agent.
 """

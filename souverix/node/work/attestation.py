@@ -1,7 +1,7 @@
 """Answers attestation challenges: measures the host, and signs the measurements with a key in a file or in the TPM.
 
 It handles one challenge at a time, and only the newest. The link sends the statement when it may. The signed form is
-described in docs/develop/protocol/signed-messages.md. The signature proves that the statement comes from the node, but
+described in docs/design/node-protocol.md. The signature proves that the statement comes from the node, but
 not that the host is honest. Only the PCRs in a quote do not depend on that.
 """
 

@@ -1,6 +1,6 @@
-"""Calls the programs that the node's owner named for its decommissioning (docs/how-to/decommission-a-node.md).
+"""Calls the programs that the node's owner named for its decommissioning (docs/deploy/nodes.md).
 
-They are called like updaters (docs/how-to/write-an-updater.md), with the step as the verb. A program may be called
+They are called like updaters (docs/reference/updaters.md), with the step as the verb. A program may be called
 again, because the node may have lost its power in the middle of it.
 """
 

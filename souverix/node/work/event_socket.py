@@ -1,7 +1,7 @@
 """The Unix socket on which programs of the node send events to the agent.
 
 A program sends an event as one line of JSON. The agent answers each with one line: "ok" once the event is durable, or
-"error: " and the reason. An event that is refused does not affect others. docs/how-to/report-events.md describes the
+"error: " and the reason. An event that is refused does not affect others. docs/use/commands.md describes the
 fields.
 """
 

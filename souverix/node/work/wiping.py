@@ -1,4 +1,4 @@
-"""Wipes a node that was decommissioned in an emergency (docs/how-to/decommission-a-node.md).
+"""Wipes a node that was decommissioned in an emergency (docs/deploy/nodes.md).
 
 Its certificate is revoked, so the node asks at the enrollment listener whether it must wipe itself. The server must
 prove to be the controller of the node's domain. The order is only its answer on this connection, so nobody can record

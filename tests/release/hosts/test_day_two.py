@@ -154,7 +154,7 @@ def fleet(shared_fleet: Fleet) -> Iterator[Fleet]:
 
 
 def test_empty_hosts_become_a_fleet(fleet: Fleet) -> None:
-    printed = fleet.play("start/production.md")
+    printed = fleet.play("deploy/controllers.md")
     assert re.search(r"^edge-7 .* LIVE ", printed, re.MULTILINE)
     assert "user:bob has operator in zone-1" in printed, "Bob was refused"
     assert printed.count("can be restored") == 2
@@ -169,7 +169,7 @@ def test_empty_hosts_become_a_fleet(fleet: Fleet) -> None:
 def test_controllers_join_a_running_parent(fleet: Fleet) -> None:
     process = ("systemctl", "show", "--property=MainPID", "souverix-controller@global")
     before = fleet.hosts["hq"].run(*process)
-    fleet.play("how-to/add-a-controller.md")
+    fleet.play("deploy/controllers.md")
     assert fleet.hosts["hq"].run(*process) == before
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7", "edge-8")
@@ -178,7 +178,7 @@ def test_controllers_join_a_running_parent(fleet: Fleet) -> None:
 
 def test_a_zone_grows_to_three_replicas_and_fails_over(fleet: Fleet) -> None:
     settings = fleet.hosts["edge-7"].run("cat", "/etc/souverix/node.toml")
-    fleet.play("how-to/add-replicas.md")
+    fleet.play("deploy/high-availability.md")
     # The only host that the node's settings name is gone.
     fleet.hosts["zone-1"].power_off()
     fleet.write_in("global", "zone-1", "zone-2")
@@ -189,13 +189,13 @@ def test_a_zone_grows_to_three_replicas_and_fails_over(fleet: Fleet) -> None:
 
 
 def test_autonomy_sync_and_strategy_change(fleet: Fleet) -> None:
-    fleet.play("how-to/change-autonomy.md")
+    fleet.play("operate/domains.md")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
 
 
 def test_the_signing_key_of_three_replicas_is_replaced(fleet: Fleet) -> None:
-    fleet.play("how-to/replace-signing-keys.md")
+    fleet.play("security/certificates.md")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
 
@@ -204,8 +204,8 @@ def test_authorities_and_the_root_are_replaced_while_a_node_is_away(fleet: Fleet
     roots = "ssh root@edge-8.fleet.example cat /var/lib/souverix-node/tls/roots.pem"
     earlier_root = fleet.run(roots)
     fleet.hosts["edge-7"].power_off()
-    fleet.play("how-to/replace-authorities.md")
-    fleet.play("how-to/replace-the-root.md")
+    fleet.play("security/certificates.md")
+    fleet.play("security/certificates.md")
     fleet.run(f'until [[ "$({roots})" != *"{earlier_root.strip()}"* ]]; do sleep 1; done')
     fleet.hosts["edge-7"].power_on()
     fleet.write_in("global", "zone-1", "zone-2")
@@ -217,7 +217,7 @@ def test_a_site_moves_below_another_region(fleet: Fleet) -> None:
     # The new root has made all links begin anew. The state of a link further down is unknown for some seconds then.
     dry_run = "federation move zone-2 --new-parent region-b --as zone-2b --dry-run"
     wait_until(lambda: fleet.read(dry_run), "the zone is in sync", timeout_s=WAIT_S)
-    fleet.play("how-to/move-a-site.md")
+    fleet.play("operate/domains.md")
     fleet.write_in("global", "zone-1", "zone-2b")
     fleet.wait_for_nodes("edge-8")
     moved = set(fleet.read("get nodes --domain zone-2b --limit 0 -o name").split())
@@ -254,7 +254,7 @@ def test_a_closed_site_is_retired(fleet: Fleet) -> None:
     fleet.wait_for_nodes()
     for name in ("zone-2", "edge-8"):
         fleet.hosts[name].power_off()
-    fleet.play("how-to/retire-a-zone.md")
+    fleet.play("operate/domains.md")
     fleet.write_in("global", "zone-1")
     written = fleet.acknowledged()
     kept = {node for node, at in written.items() if at in ("global", "zone-1")}

@@ -26,7 +26,7 @@ from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
 
-PAGE = "how-to/deliver-an-image-over-an-air-gap.md"
+PAGE = "use/air-gap.md"
 TOP, ZONE, NODE, RELAY = "global", "island", "pump-1", "relay-1"
 OWN, OTHER = oci_architecture(os.uname().machine), "s390x"
 

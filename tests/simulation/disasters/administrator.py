@@ -150,7 +150,7 @@ class Administrator:
     def repeat_lost_transfer(self) -> bool:
         """Repeats a lost or voided transfer that a stream waits for. Returns False if there is none.
 
-        This is the documented remedy for `TERM_UNKNOWN` (docs/how-to/troubleshoot.md).
+        This is the documented remedy for `TERM_UNKNOWN` (docs/operate/troubleshooting.md).
         """
         fleet = self._fleet
         records = leader_of(fleet.root).state.authority.records

@@ -1,4 +1,4 @@
-"""The signed messages are as docs/develop/protocol/node-link.md and docs/develop/protocol/signed-messages.md describe
+"""The signed messages are as docs/design/node-protocol.md and docs/design/node-protocol.md describe
 them.
 """
 

@@ -1,5 +1,5 @@
 // The load generator of the benchmarks: many cheap nodes that speak the protocol of the agent
-// (docs/develop/protocol/node-link.md), each on its own connection with mutual TLS. It is not shipped.
+// (docs/design/node-protocol.md), each on its own connection with mutual TLS. It is not shipped.
 //
 // driver.py builds and steers it. Each order is a JSON object on standard input, and is answered with the counters.
 package main

@@ -1,4 +1,4 @@
-"""Moves feeds down the tree, by link and by bundle, and between replicas (docs/develop/protocol/feeds.md)."""
+"""Moves feeds down the tree, by link and by bundle, and between replicas (docs/design/sync-protocol.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pack is the payload that brings one feed of a recipient up to date (docs/develop/protocol/feeds.md)."""
+"""A pack is the payload that brings one feed of a recipient up to date (docs/design/sync-protocol.md)."""
 
 from __future__ import annotations
 

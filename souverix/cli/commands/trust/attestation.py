@@ -24,7 +24,7 @@ from souverix.v1 import attestation_pb2, supply_chain_pb2
 #: The polling interval for --wait.
 POLL_INTERVAL_S = 0.5
 
-#: The registers that agents measure (docs/how-to/attest-nodes.md).
+#: The registers that agents measure (docs/security/hardware.md).
 REGISTERS = (
     "agent.program", "agent.runtime", "boot.id", "configuration", "files", "firmware", "kernel", "kernel.cmdline",
     "os.release", "packages",
@@ -259,7 +259,7 @@ def _wait_for_attestation(session: Session, name: str, requested_ns: int, timeou
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
         raise ClientError(
             f"node {options.short_name(name)} is {enum_field_name(entry, 'state')}",
-            "see docs/how-to/attest-the-boot.md for how to resolve each finding"
+            "see docs/security/hardware.md for how to resolve each finding"
             if any(finding.message for finding in entry.findings)
             else (
                 "fix the mismatch and request a new attestation, or accept the measured values with "

@@ -12,7 +12,7 @@ souverix_fleet: "{{ playbook_dir }}/fleet"
 souverix_trust_domain: fleet.example
 souverix_admins: [admin]
 
-# Used only in the first run: the parent controller (docs/how-to/install-with-ansible.md), and the authority level below
+# Used only in the first run: the parent controller (docs/deploy/automation.md), and the authority level below
 # it. Empty: the region is the root of a new federation.
 souverix_parent: {}
 souverix_level: regional
@@ -23,7 +23,7 @@ souverix_address: "{{ ansible_facts.default_ipv4.address }}"
 # The id of each node: lower-case letters, digits and '-'.
 souverix_node: "{{ inventory_hostname_short | lower }}"
 
-# The HTTP proxy of a host, and the hosts that it reaches without it (docs/how-to/use-a-proxy.md). Empty: none.
+# The HTTP proxy of a host, and the hosts that it reaches without it (docs/deploy/nodes.md). Empty: none.
 souverix_https_proxy: ""
 souverix_no_proxy: ""
 

@@ -51,7 +51,7 @@
     fail_msg: >-
       {{ souverix_rotated | join(', ') }} no longer uses the authority in {{ souverix_fleet }}, so the role cannot issue a
       certificate for {{ souverix_new | join(', ') }}. No host was changed. Take the new controllers out of the
-      inventory, and let them join with a token (docs/how-to/add-replicas.md).
+      inventory, and let them join with a token (docs/deploy/high-availability.md).
   any_errors_fatal: true
   vars:
     souverix_rotated: "{{ souverix_answers | selectattr('stdout', 'search', 'rotated') | map(attribute='item') | list }}"

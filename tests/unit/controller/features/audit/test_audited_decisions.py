@@ -1,5 +1,5 @@
 """Each security decision that a call can bring about leaves an audit entry that says who, what, on what, from where and
-how it ended. docs/reference/audit-actions.md has the table; what machines bring about is tested where it is decided.
+how it ended. docs/security/audit.md has the table; what machines bring about is tested where it is decided.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The "other cases" of docs/how-to/replace-authorities.md, by the commands there, and what must work afterwards."""
+"""The "other cases" of docs/security/certificates.md, by the commands there, and what must work afterwards."""
 
 from __future__ import annotations
 
