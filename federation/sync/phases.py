@@ -72,7 +72,7 @@ _CLOSING_TRIGGERS: Final[Mapping[SyncTrigger, str]] = {
     SyncTrigger.PROTOCOL_ERROR: "the peer violated the protocol and can no longer be trusted",
     SyncTrigger.TIMED_OUT: "the peer timed out, so its connection slot is freed",
     SyncTrigger.CLOSED_BY_PEER: "the peer closed the session",
-    SyncTrigger.CLOSED_LOCALLY: "closed locally because of shutdown, loss of leadership, or a newer session with the same peer",
+    SyncTrigger.CLOSED_LOCALLY: "the replica shut down, lost leadership, or has a newer session with the same peer",
 }
 
 TRANSITIONS: Final[Transitions[SyncPhase, SyncTrigger]] = {

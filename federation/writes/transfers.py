@@ -35,7 +35,7 @@ def require_authority_record(state: FederationState, domain: str) -> authority_p
     record = state.authority.records.get(domain)
     if record is None:
         raise NotFound(
-            f"no authority record found for domain {domain!r}; try the controller of its parent or of "
+            f"domain {domain!r} not found (no authority record); try the controller of its parent or of "
             "the root domain",
             domain=domain,
         )

@@ -109,5 +109,5 @@ def test_transfers_that_make_no_sense_are_refused() -> None:
     with pytest.raises(WrongState, match="already"):
         ask("region-a", region.name)
     begin(top, top.name)
-    with pytest.raises(WrongState, match="already waiting for .* to release"):
+    with pytest.raises(WrongState, match=r"already waiting for .* to release"):
         ask("region-a", top.name)
