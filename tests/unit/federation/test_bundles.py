@@ -259,7 +259,7 @@ def test_what_is_read_again_is_taken_without_being_computed_again(
     def refuse(*_: object) -> bool:
         raise AssertionError("a chain or a seal was computed again")
 
-    monkeypatch.setattr("federation.writes.run_verification.extend", refuse)
+    monkeypatch.setattr("federation.writes.run_verification.extend_chain", refuse)
     monkeypatch.setattr(root.state.keys.verifier, "verify", refuse)
     new = [run for run in runs if run.seal.sequence > held_of(root, run)]
     assert len(new) >= 5

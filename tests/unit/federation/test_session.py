@@ -206,7 +206,7 @@ def test_a_child_cannot_ask_for_the_events_of_a_sibling(
         hello.MergeFromString(b"\x52\x08region-b")
         return hello
 
-    monkeypatch.setattr("federation.sync.session.hello_of", asking)
+    monkeypatch.setattr("federation.sync.session.build_hello", asking)
     region = controller_below(root, "region-a-control", "region-a")
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "wanted")
