@@ -8,7 +8,7 @@ from dataclasses import fields
 from typing import Any, TypeVar
 
 from souverix.cli.output.output import Output
-from souverix.cli.output.times import parse_duration, seconds_of
+from souverix.cli.output.times import duration_seconds, parse_duration
 from souverix.client import Client, Context, WaitedTooLong
 from souverix.client.client import Unary
 from souverix.client.contexts import resolve_context
@@ -35,7 +35,7 @@ def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
     }
     values.pop("traceparent", None)  # Specific to one invocation; see `Session.trace`.
     if "timeout" in command_line:
-        values["timeout_s"] = seconds_of(parse_duration(command_line["timeout"]))
+        values["timeout_s"] = duration_seconds(parse_duration(command_line["timeout"]))
     return values
 
 

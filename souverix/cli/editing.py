@@ -11,7 +11,7 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.documents import parse_into, read_document
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.requests import repeat_if_changed
+from souverix.cli.requests import retry_on_etag_mismatch
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client.errors import ETAG_MISMATCH, BadInput, Refused
@@ -151,4 +151,4 @@ def write_labels(
         changed.spec.labels.update({k: v for k, v in labels.items() if v is not None})
         return kind.update(session, changed, ["spec.labels"], option_values)
 
-    return write() if option_values.get("etag") else repeat_if_changed(write)
+    return write() if option_values.get("etag") else retry_on_etag_mismatch(write)

@@ -21,7 +21,7 @@ from souverix.cli.options import selector_option, short_name
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Key, key_columns
 from souverix.cli.requests import fill
-from souverix.cli.results import Columns, cells, present_rows
+from souverix.cli.results import Columns, format_row, present_rows
 from souverix.cli.selectors import Selector
 from souverix.cli.session import Session
 from souverix.client.client import Unary
@@ -223,7 +223,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
             if step == "changed" and output.prints_names and hasattr(reply.changed, "name"):
                 output.name(reply.changed.name)
             elif step == "changed":
-                rows.append([event, *cells(columns, reply.changed)])
+                rows.append([event, *format_row(columns, reply.changed)])
             elif step == "deleted" and output.prints_names:
                 output.name(reply.deleted)
             elif step == "deleted":

@@ -140,93 +140,104 @@ subtree_option = option(
 scope_options = combined(
     option(
         "--domain DOMAIN",
-        "Only this domain and its subdomains. Default: all domains that the controller knows.",
+        "Restrict to this domain and its subdomains. Default: all domains known to the controller.",
     ),
     subtree_option,
 )
-#: The nodes that a command changes.
+#: Options that select the nodes a command changes.
 target_options = combined(
-    option("--domain DOMAIN", "The nodes of this domain, excluding subdomains."),
-    option("--subtree", "Include the domains below.", "include_subtree"),
+    option("--domain DOMAIN", "Select the nodes in this domain, excluding subdomains."),
+    option("--subtree", "Include subdomains.", "include_subtree"),
     filter_option,
 )
-#: Where a command writes what it downloads.
-out_option = option("--out FILE", "File to write; - is stdout.", "path", default="-")
-replace_option = option("--replace", "Replace the file if it exists.")
-#: For `fetch_all` of the client.
+#: The destination of a download.
+out_option = option("--out FILE", "Output file, or - for stdout.", "path", default="-")
+replace_option = option("--replace", "Overwrite the file if it exists.")
+#: Passed to `Client.fetch_all`.
 limit_option = option(
-    "--limit N", "Maximum number of entries; 0 means all.", type=click.IntRange(min=0), default=1000
+    "--limit N",
+    "Maximum number of entries, or 0 for all.",
+    type=click.IntRange(min=0),
+    default=1000,
 )
-#: For `encryption.for_domain`.
+#: Passed to `encryption.domain_encryptor`.
 key_holder_option = option(
     "--key-holder DOMAIN",
-    "For secrets of a domain without a controller of its own: the nearest domain above that has one. That controller"
-    " can read them.",
+    "If the domain has no controller of its own, the nearest ancestor domain that has one. That "
+    "controller will be able to decrypt the secrets.",
 )
-#: When nodes may be changed.
+#: Options that restrict when nodes may be changed.
 constraint_options = combined(
     option(
         "--maintenance-window WINDOW",
-        "When changes may begin, such as 'Sun 02:00-04:00, Mon-Fri 01:00-05:00 Europe/Berlin'. Without a time zone, it"
-        " is UTC. Empty: at any time.",
+        "Times when changes may start, such as 'Sun 02:00-04:00, Mon-Fri 01:00-05:00 Europe/Berlin'. "
+        "The time zone defaults to UTC. An empty value allows changes at any time.",
         "constraints__maintenance_window",
     ),
     option(
         "--requires-online/--no-requires-online",
-        "Begin changes only while the node is LIVE. Default: in any mode.",
+        "Start changes only while the node is LIVE. Default: any connectivity mode.",
         "constraints__requires_online",
         default=None,
     ),
     option(
         "--min-battery PERCENT",
-        "Begin changes only with at least this battery charge.",
+        "Minimum battery charge required to start a change.",
         "constraints__min_battery_pct",
         type=click.IntRange(0, 100),
     ),
 )
-#: What `override_constraints` does, for the help.
-ABOUT_OVERRIDE = (
-    "For emergencies: change nodes although their maintenance window, another constraint or a freeze forbids it. The"
-    " audit log names the reason. A freeze yields only to operators of its domain, unless it allows local emergencies."
+#: Help text for `override_constraints`.
+OVERRIDE_HELP = (
+    "Emergency override: change nodes regardless of maintenance windows, other constraints and "
+    "freezes. The reason is recorded in the audit log. Only operators of a freeze's own domain can "
+    "override it, unless the freeze allows local emergencies."
 )
 as_of_option = option(
     "--as-of TIME",
-    "Show the state as the controller knew it at this time: 2026-02-27T03:45:00Z, or a DURATION ago.",
+    "Show the state known to the controller at this time: a timestamp such as 2026-02-27T03:45:00Z, "
+    "or a DURATION before now.",
     "as_of_time",
     type=time_ago,
 )
 
 
-def refuse_past(option_values: Mapping[str, Any]) -> None:
-    """Raises BadInput if `as_of_option` was given to a watch."""
+def reject_as_of(option_values: Mapping[str, Any]) -> None:
+    """Raises BadInput if --as-of is set. Called before starting a watch."""
     if option_values["as_of_time"]:
         raise BadInput("--as-of and --watch cannot be combined", "remove one of them")
 
 
 def wait_timeout_option(default: str) -> Decorator:
-    """Returns the option --wait-timeout. `default` is a duration such as "5m"."""
-    help = "Longest wait. If it passes, the exit code is 7; what was requested continues."
+    """Returns the --wait-timeout option. `default` is a duration such as "5m"."""
+    help = (
+        "How long to wait before failing with exit code 7. A timeout does not cancel the operation."
+    )
     return option("--wait-timeout DURATION", help, type=parse_duration, default=default)
 
 
 def is_given(parameter: str) -> bool:
-    """Tells whether a parameter of the running command was typed."""
+    """Returns whether a parameter of the running command was set on the command line."""
     return (
         click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
     )
 
 
-def refuse_others(subject: str, *allowed: str) -> None:
-    """Raises `BadInput` if the running command was given a parameter that is not allowed with `subject`."""
+def reject_other_options(subject: str, *allowed: str) -> None:
+    """Raises `BadInput` if any parameter outside `allowed` was set. The error reports a conflict with `subject`."""
     context = click.get_current_context()
-    for each in context.command.params:
-        if each.name in context.params and each.name not in allowed and is_given(str(each.name)):
+    for parameter in context.command.params:
+        if (
+            parameter.name in context.params
+            and parameter.name not in allowed
+            and is_given(str(parameter.name))
+        ):
             raise BadInput(
-                f"{subject} and {each.opts[-1]} cannot be combined", "remove one of them"
+                f"{subject} and {parameter.opts[-1]} cannot be combined", "remove one of them"
             )
 
 
-#: The noun for a two-part name, by its collection. Error messages use it.
+#: The noun that error messages use for each top-level collection.
 _KINDS = {
     "attention": "an attention item",
     "commands": "a command",
@@ -236,51 +247,59 @@ _KINDS = {
 }
 
 
-def ids_in(pattern: str, text: str, shown_by: str = "") -> list[str]:
-    """Returns the ids in a name. Raises BadInput.
+def parse_resource_ids(pattern: str, text: str, shown_by: str = "") -> list[str]:
+    """Returns the IDs in a resource name. Raises BadInput if the name does not match `pattern`.
 
-    The name may be complete, such as `domains/d1/policies/p1` for the pattern `domains/*/policies/*`, or `d1/p1`.
-    `shown_by` is the verb that lists the collection, if it is not `get`.
+    For the pattern `domains/*/policies/*`, both `domains/d1/policies/p1` and the short form `d1/p1` are accepted.
+    `shown_by` is the list command to suggest in errors, and defaults to `get` with the collection name.
     """
     words, parts = text.split("/"), pattern.split("/")
     is_short = len(words) == parts.count("*")
     ids = words if is_short else words[1::2]
     is_complete = words[::2] == parts[: len(words)][::2]
-    # A domain may be called "nodes", but then its policies need their complete names.
-    other = _KINDS.get(words[0]) if len(words) == 2 and (is_short or not is_complete) else None
-    if other or len(ids) != parts.count("*") or not all(ids) or not (is_short or is_complete):
+    # A domain can be named "nodes", in which case its policies must be specified by their full names.
+    other_kind = _KINDS.get(words[0]) if len(words) == 2 and (is_short or not is_complete) else None
+    if other_kind or len(ids) != parts.count("*") or not all(ids) or not (is_short or is_complete):
         collection = parts[-2]
         raise BadInput(
-            f"{text!r} is {f'the name of {other}' if other else f'not a name in {collection}'}",
-            f"write {'DOMAIN/ID' if len(parts) > 2 else 'its id'}, as shown by `{shown_by or f'get {collection}'}`",
+            f"{text!r} is {f'the name of {other_kind}' if other_kind else f'not a valid name for {collection}'}",
+            f"use {'DOMAIN/ID' if len(parts) > 2 else 'the ID'}, as shown by "
+            f"`{shown_by or f'get {collection}'}`",
         )
     return ids
 
 
 def full_name(pattern: str, text: str, shown_by: str = "") -> str:
-    """Returns `domains/d1/policies/p1` for `d1/p1`. Reads the name like `ids_in`. Raises BadInput."""
-    ids = iter(ids_in(pattern, text, shown_by))
+    """Expands a short name such as `d1/p1` to `domains/d1/policies/p1`. See `parse_resource_ids`. Raises BadInput."""
+    ids = iter(parse_resource_ids(pattern, text, shown_by))
     return "/".join(next(ids) if part == "*" else part for part in pattern.split("/"))
 
 
 def short_name(name: str) -> str:
-    """Returns the ids in a full name: `d1/p1` for `domains/d1/policies/p1`."""
+    """Shortens a full name such as `domains/d1/policies/p1` to `d1/p1`."""
     return "/".join(name.split("/")[1::2])
 
 
 def name_argument(
     pattern: str, metavar: str, shown_by: str = "", *, required: bool = True
 ) -> Decorator:
-    """Returns the argument `name`. Verbs get the full name, or "" if an optional one is not given."""
+    """Returns the `name` argument, which commands receive as a full resource name.
 
-    def complete(context: click.Context, argument: click.Parameter, text: str | None) -> str:
+    Args:
+        pattern: The resource name pattern, such as `domains/*/policies/*`.
+        metavar: The placeholder shown in the usage line.
+        shown_by: The list command to suggest if the name is invalid.
+        required: If false, the argument may be omitted and defaults to an empty string.
+    """
+
+    def expand(context: click.Context, argument: click.Parameter, text: str | None) -> str:
         return "" if text is None else full_name(pattern, text, shown_by)
 
     return click.argument(
         "name",
         metavar=metavar if required else f"[{metavar}]",
         required=required,
-        callback=complete,
+        callback=expand,
         shell_complete=completion.name_completer(pattern),
     )
 
@@ -289,5 +308,5 @@ node_argument = name_argument("nodes/*", "NODE")
 
 
 def file_option(content: str) -> Decorator:
-    """Returns the option -f/--file."""
-    return option("-f --file FILE", f"{content}, in YAML or JSON; - is stdin.")
+    """Returns the -f/--file option. `content` describes the file in the help text."""
+    return option("-f --file FILE", f"{content}, in YAML or JSON. Use - for stdin.")

@@ -1,6 +1,6 @@
-"""The program and its commands, which are loaded when they are used, and with them gRPC, protobuf and rich.
+"""The root command. Subcommands, and with them gRPC, protobuf and rich, are imported on demand.
 
-Every run loads what this module imports.
+Keep this module's imports light, because every invocation loads them.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from souverix.settings.commands import DeferredCommand
 PROGRAM = "souverixctl"
 COMPLETION_VARIABLE = "_SOUVERIXCTL_COMPLETE"
 
-#: The commands under their headings in the help, each with its place relative to `souverix.cli` and its summary.
+#: The commands by help section, each with its import path relative to `souverix.cli` and its summary.
 SECTIONS = {
-    "Resources, as VERB KIND [NAME] (`souverixctl get --help` lists the kinds)": {
-        "get": ("verbs:get", "List resources, or show one in a line."),
-        "describe": ("verbs:describe", "Show one resource in detail."),
+    "Resource commands (VERB KIND [NAME]; `souverixctl get --help` lists the kinds)": {
+        "get": ("verbs:get", "Display one or many resources."),
+        "describe": ("verbs:describe", "Show details of a resource."),
         "create": ("verbs:create", "Create a resource from options or from a file."),
-        "set": ("verbs:set_", "Change fields of a resource."),
-        "edit": ("verbs:edit", "Change a resource in your editor."),
+        "set": ("verbs:set_", "Update fields of a resource."),
+        "edit": ("verbs:edit", "Edit a resource in your editor."),
         "delete": ("verbs:delete", "Delete a resource."),
         "label": ("verbs:label", "Add, change or remove labels."),
         "wait": ("verbs:wait", "Wait until a resource meets a condition."),
     },
-    "The fleet as files": {
+    "Declarative configuration": {
         "export": (
             "commands.fleet_files:export",
             "Export resources to files for use with `apply`.",
@@ -69,7 +69,7 @@ SECTIONS = {
         "pki": ("commands.trust.pki:group", "Issue and revoke certificates, and approve machines."),
         "audit": ("commands.federation.audit:group", "Export and verify the audit log."),
     },
-    "This program": {
+    "Settings and troubleshooting": {
         "config": (
             "commands.config:group",
             "Manage contexts (controller addresses and credentials).",
@@ -106,10 +106,10 @@ stdout, notes and errors to stderr. A DURATION is a number with a unit (ms, s, m
 
 
 class Program(Group):
-    """The program."""
+    """The root command group."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Returns the names in the order of the help."""
+        """Returns the command names in help order."""
         return list(self.commands)
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -129,7 +129,7 @@ class Program(Group):
 def _print_version(context: click.Context, option: click.Parameter, is_given: bool) -> None:
     if not is_given or context.resilient_parsing:
         return
-    # Not at the top: they load slowly.
+    # Imported lazily because they are slow to load.
     from importlib import metadata
 
     from souverix.cli.output.output import Output
@@ -148,7 +148,7 @@ version_option = click.Option(
     is_flag=True,
     expose_value=False,
     callback=_print_version,
-    help="Print the version of this program. `federation status` shows the controller's.",
+    help="Print the souverixctl version. Use `federation status` for the controller version.",
 )
 
 program = Program(

@@ -1,7 +1,7 @@
-"""Renews the user's certificate in the directory of a context, and follows rotations of authorities and roots.
+"""Renews the user certificate in a context's TLS directory, and follows CA and root rotations.
 
-A file beside the certificate says when to look at it again, so that most runs read no certificate. It is also the lock
-that lets only one run renew.
+A stamp file next to the certificate records when the next check is due, so most invocations do not need to parse the
+certificate. The file also serves as a lock against concurrent renewals.
 """
 
 from __future__ import annotations
@@ -23,25 +23,28 @@ from souverix.client.errors import BadInput, ClientError
 if TYPE_CHECKING:
     from souverix.trust.files import Credentials
 
-#: The file with the time of the next look, in seconds since the epoch.
+#: Contains the time of the next check, in seconds since the epoch.
 STAMP_FILE = ".next-renewal"
 
-#: Longest time between two looks, in seconds. A renewal that fails delays at most one command in this time.
-LOOK_INTERVAL_S = 3600.0
+#: Maximum interval between checks. A failing renewal delays at most one command per interval.
+CHECK_INTERVAL_S = 3600.0
 
-#: How long a look waits for news of rotations, in seconds. The command that is delayed has not asked for them.
+#: Timeout for fetching the trust bundle. Kept short because the check delays an unrelated command.
 FOLLOW_TIMEOUT_S = 5.0
 
 
 def renew_if_due(context: Context, note: Callable[[str], None]) -> None:
-    """Renews the certificate once a third of its lifetime is over. A failure is only a note, in the last third."""
+    """Renews the certificate once a third of its lifetime has passed.
+
+    Failures are never fatal, and are reported through `note` only in the last third of the lifetime.
+    """
     if not context.tls:
         return
     directory = Path(context.tls)
     with suppress(OSError, ValueError):
-        if 0 < float((directory / STAMP_FILE).read_text()) - time.time() <= LOOK_INTERVAL_S:
+        if 0 < float((directory / STAMP_FILE).read_text()) - time.time() <= CHECK_INTERVAL_S:
             return
-    _look(context, directory, note)
+    _check_certificate(context, directory, note)
 
 
 def renew(context: Context) -> Credentials:
@@ -49,15 +52,18 @@ def renew(context: Context) -> Credentials:
     from souverix.trust.files import TrustFiles
 
     if not context.tls:
-        raise BadInput("only a certificate in a directory is renewed", "give `tls`")
-    with _locked(Path(context.tls), wait=True):
+        raise BadInput(
+            "only certificates in a TLS directory can be renewed",
+            "specify the directory with `tls`",
+        )
+    with _lock_stamp_file(Path(context.tls), wait=True):
         return _renew(context, TrustFiles.in_directory(Path(context.tls)).read())
 
 
 def follow_rotations(context: Context, note: Callable[[str], None]) -> bool:
-    """Takes new roots and authorities, and renews if another authority issues now. A failure is only a note.
+    """Installs new root and CA certificates, and renews the user certificate if its issuing CA was replaced.
 
-    Returns whether the files have changed.
+    Returns whether any file changed. Failures are reported through `note` instead of being raised.
     """
     from souverix.trust.errors import TrustError
     from souverix.trust.files import TrustFiles
@@ -66,40 +72,42 @@ def follow_rotations(context: Context, note: Callable[[str], None]) -> bool:
         return False
     files = TrustFiles.in_directory(Path(context.tls))
     try:
-        with _locked(Path(context.tls), wait=True):
-            own = files.read()
+        with _lock_stamp_file(Path(context.tls), wait=True):
+            credentials = files.read()
             try:
-                _follow(context, own)
+                _sync_trust_bundle(context, credentials)
             except ClientError as error:
-                note(f"the certificate of {own.identity.principal} does not follow yet: {error}")
-            return files.read() != own
+                note(
+                    f"failed to apply the rotation to the certificate of {credentials.identity.principal}: {error}"
+                )
+            return files.read() != credentials
     except (ClientError, TrustError) as error:
-        note(f"the certificate in {context.tls} cannot follow: {error}")
+        note(f"failed to apply the rotation to the certificate in {context.tls}: {error}")
         return False
 
 
-def _follow(context: Context, own: Credentials) -> None:
-    """Stores what the controller sends, and then tells it so. Raises `ClientError`, `TrustError`."""
+def _sync_trust_bundle(context: Context, credentials: Credentials) -> None:
+    """Installs the controller's trust bundle, then reports the installed state. Raises `ClientError`, `TrustError`."""
     from souverix.trust.files import TrustFiles
     from souverix.trust.succession import adopted, held_by, must_renew, write_credentials
     from souverix.v1.rotation_pb2 import GetTrustBundleRequest
 
-    with suppress(BadInput):  # Roots and chains also come from other controllers.
-        context = _context_of_issuer(context, own)
+    with suppress(BadInput):  # Any controller can provide roots and chains.
+        context = _find_issuer_context(context, credentials)
     for _ in range(2):
         with Client(context) as client:
-            bundle = client.call(GetTrustBundleRequest(held=held_by(own))).bundle
-        after = adopted(own, bundle)
-        write_credentials(TrustFiles.in_directory(Path(context.tls)), own, after)
-        if must_renew(after, bundle):
-            after = _renew(context, after)
-        if after == own:
+            bundle = client.call(GetTrustBundleRequest(held=held_by(credentials))).bundle
+        new_credentials = adopted(credentials, bundle)
+        write_credentials(TrustFiles.in_directory(Path(context.tls)), credentials, new_credentials)
+        if must_renew(new_credentials, bundle):
+            new_credentials = _renew(context, new_credentials)
+        if new_credentials == credentials:
             return
-        own = after
+        credentials = new_credentials
 
 
-def _look(context: Context, directory: Path, note: Callable[[str], None]) -> None:
-    # Not at the top: these imports take longer than many commands.
+def _check_certificate(context: Context, directory: Path, note: Callable[[str], None]) -> None:
+    # Imported lazily: these modules take longer to load than many commands take to run.
     from souverix.trust.authority import RENEWABLE_AT, renewal_time
     from souverix.trust.errors import TrustError
     from souverix.trust.files import TrustFiles
@@ -107,59 +115,62 @@ def _look(context: Context, directory: Path, note: Callable[[str], None]) -> Non
 
     files, now = TrustFiles.in_directory(directory), datetime.now(UTC)
     try:
-        own = files.read()
-        if own.identity.kind is not Kind.USER:
+        credentials = files.read()
+        if credentials.identity.kind is not Kind.USER:
             return
     except TrustError:
-        return  # Connecting says what is wrong.
-    ends = f"{own.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
-    if now >= own.leaf.not_valid_after_utc:
+        return  # The connection attempt will report the problem.
+    expiry = f"{credentials.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+    if now >= credentials.leaf.not_valid_after_utc:
         note(
-            f"your certificate expired at {ends}; ask a fleet-admin for a token (souverixctl create token --user "
-            f"{own.identity.name}), and give it to `souverixctl auth join`"
+            f"your certificate expired at {expiry}; ask a fleet-admin for a join token (souverixctl "
+            f"create token --user {credentials.identity.name}) and pass it to `souverixctl auth join`"
         )
         return
     try:
-        with _locked(directory, wait=False) as stamp:
-            own = files.read()  # Another run may have renewed it meanwhile.
-            leaf = own.leaf
-            due_in_s = (renewal_time(own.leaf, RENEWABLE_AT) - now).total_seconds()
-            retry_in_s = (own.leaf.not_valid_after_utc - now).total_seconds() / 8
+        with _lock_stamp_file(directory, wait=False) as stamp:
+            credentials = files.read()  # Another process may have just renewed it.
+            leaf = credentials.leaf
+            due_in_s = (renewal_time(credentials.leaf, RENEWABLE_AT) - now).total_seconds()
+            retry_in_s = (credentials.leaf.not_valid_after_utc - now).total_seconds() / 8
             stamp.truncate(0)
             stamp.write(
-                str(time.time() + min(due_in_s if due_in_s > 0 else retry_in_s, LOOK_INTERVAL_S))
+                str(time.time() + min(due_in_s if due_in_s > 0 else retry_in_s, CHECK_INTERVAL_S))
             )
-            with suppress(
-                ClientError
-            ):  # The command itself says what is wrong with the controller.
-                _follow(replace(context, retry_for_s=0, timeout_s=FOLLOW_TIMEOUT_S), own)
-            if due_in_s <= 0 and (own := files.read()).leaf == leaf:
-                _renew(context, own)
+            with suppress(ClientError):  # The command itself will report connection problems.
+                _sync_trust_bundle(
+                    replace(context, retry_for_s=0, timeout_s=FOLLOW_TIMEOUT_S), credentials
+                )
+            if due_in_s <= 0 and (credentials := files.read()).leaf == leaf:
+                _renew(context, credentials)
     except BlockingIOError:
-        return  # Another run renews it. The present certificate stays valid.
+        return  # Another process is renewing. The current certificate remains valid.
     except (ClientError, TrustError, OSError) as error:
-        if now >= renewal_time(own.leaf):
-            note(f"your certificate expires at {ends}, and was not renewed: {error}")
+        if now >= renewal_time(credentials.leaf):
+            note(f"your certificate expires at {expiry}, and renewal failed: {error}")
 
 
 @contextmanager
-def _locked(directory: Path, *, wait: bool) -> Iterator[TextIO]:
-    """Yields the stamp file, locked. Raises `BadInput`; without `wait`, `BlockingIOError` if another run has it."""
-    advice = "renew it as its owner, where you can write it: souverixctl auth renew"
+def _lock_stamp_file(directory: Path, *, wait: bool) -> Iterator[TextIO]:
+    """Locks and yields the stamp file.
+
+    Raises `BadInput`, or `BlockingIOError` if `wait` is false and another process holds the lock.
+    """
+    advice = "run `souverixctl auth renew` as the certificate's owner, with write access to its directory"
     try:
-        # After a renewal by root, its owner could not read the certificate.
+        # If root renewed the certificate, its owner could no longer read the new file.
         if (directory / "identity.pem").stat().st_uid != os.geteuid():
             raise BadInput(f"the certificate in {directory} belongs to another user", advice)
         stamp = (directory / STAMP_FILE).open("a")
     except OSError as error:
-        raise BadInput(f"{directory} cannot be written: {error.strerror}", advice) from error
+        raise BadInput(f"cannot write to {directory}: {error.strerror}", advice) from error
     with stamp:
         fcntl.flock(stamp, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
         yield stamp
 
 
-def _renew(context: Context, own: Credentials) -> Credentials:
-    """Has a certificate issued for a new key, and stores both. Raises `ClientError`, `TrustError`."""
+def _renew(context: Context, credentials: Credentials) -> Credentials:
+    """Generates a key, requests a certificate for it and stores both. Raises `ClientError`, `TrustError`."""
     from souverix.trust.authority import new_request
     from souverix.trust.certificates import parse_der
     from souverix.trust.files import Credentials, write_identity
@@ -168,35 +179,35 @@ def _renew(context: Context, own: Credentials) -> Credentials:
     from souverix.v1 import enrollment_pb2
 
     key = new_tls_key()
-    request = new_request(key)
-    call = enrollment_pb2.RenewUserCertificateRequest(
-        request=request, signature=sign(own.key, b"", request)
+    csr = new_request(key)
+    request = enrollment_pb2.RenewUserCertificateRequest(
+        request=csr, signature=sign(credentials.key, b"", csr)
     )
-    with Client(_context_of_issuer(context, own)) as client:
-        reply = client.call(call)
-    new = Credentials(key, tuple(map(parse_der, reply.certificates)), own.roots)
-    # As of its own beginning, because the controller's clock may be ahead.
-    at = max(
+    with Client(_find_issuer_context(context, credentials)) as client:
+        reply = client.call(request)
+    new_credentials = Credentials(key, tuple(map(parse_der, reply.certificates)), credentials.roots)
+    # Verify no earlier than the start of the validity period, because the controller's clock may be ahead.
+    verify_time = max(
         datetime.now(UTC),
-        *(each.not_valid_before_utc for each in new.certificates),
-        own.leaf.not_valid_before_utc,
+        *(certificate.not_valid_before_utc for certificate in new_credentials.certificates),
+        credentials.leaf.not_valid_before_utc,
     )
-    chain = new.verified(at)
+    chain = new_credentials.verified(verify_time)
     if (chain.identity, chain.path, chain.leaf.public_key()) != (
-        own.identity,
-        own.path,
+        credentials.identity,
+        credentials.path,
         key.public_key(),
     ):
         raise ClientError(
-            f"the controller has issued a certificate for {chain.identity}, or for another key"
+            f"the issued certificate (for {chain.identity}) does not match the requested identity or key"
         )
-    write_identity(Path(context.tls), new.key_pem, new.certificates)
-    return new
+    write_identity(Path(context.tls), new_credentials.key_pem, new_credentials.certificates)
+    return new_credentials
 
 
-def _context_of_issuer(context: Context, own: Credentials) -> Context:
+def _find_issuer_context(context: Context, credentials: Credentials) -> Context:
     """Returns a context for the controller of the certificate's domain. Raises `BadInput` if none is known."""
-    name = own.controller_name()
+    name = credentials.controller_name()
     if context.server_name in ("", name):
         return context
     file = ContextsFile.read()
@@ -204,6 +215,6 @@ def _context_of_issuer(context: Context, own: Credentials) -> Context:
         if fields.get("server_name") == name:
             return replace(context, server=fields.get("server", ""), server_name=name)
     raise BadInput(
-        f"only the controller of {own.identity.domain} renews the certificate",
-        f"add a context for it, with --server-name {name}",
+        f"this certificate can be renewed only by the controller of {credentials.identity.domain}",
+        f"add a context for that controller with --server-name {name}",
     )

@@ -1,7 +1,7 @@
-"""Fills requests from the options of a verb, and sends them.
+"""Builds requests from command options and sends them.
 
-Each option is named like its field; `constraints__min_battery_pct` is a field of `constraints`. Options without a field
-are ignored.
+Options are matched to fields by name, with `__` for nesting: `constraints__min_battery_pct` sets
+`constraints.min_battery_pct`. Options without a matching field are ignored.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from souverix.settings.options import Decorator, combined, option
 
 Reply = TypeVar("Reply")
 
-#: Attempts of a read-modify-write, and the seconds between them. A controller further up, which serves the read, learns
-#: of a change a moment later.
+#: Retry limit and interval for a read-modify-write. The delay lets a concurrent change replicate to an upstream
+#: controller that serves the read.
 MAX_ATTEMPTS = 5
 ATTEMPT_INTERVAL_S = 0.2
 
@@ -34,8 +34,8 @@ def send(session: Session, request: Unary[Reply], option_values: Mapping[str, An
     return session.connection.call(request)
 
 
-def repeat_if_changed(write: Callable[[], Reply]) -> Reply:
-    """Calls `write`, a read-modify-write, and repeats it after an etag mismatch. Raises Refused."""
+def retry_on_etag_mismatch(write: Callable[[], Reply]) -> Reply:
+    """Calls `write`, a read-modify-write operation, and retries it on an etag mismatch. Raises Refused."""
     for _ in range(MAX_ATTEMPTS - 1):
         try:
             return write()
@@ -47,9 +47,9 @@ def repeat_if_changed(write: Callable[[], Reply]) -> Reply:
 
 
 def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
-    """Sets the fields that options name, and returns their paths. Raises BadInput.
+    """Copies option values into the matching message fields and returns their paths. Raises BadInput.
 
-    Enums are given by their words, and maps as KEY=VALUE. An option that was not given has the value None or ().
+    Enums are specified by name and map entries as KEY=VALUE. Unset options, whose value is None or (), are skipped.
     """
     paths = []
     for name, value in option_values.items():
@@ -62,11 +62,11 @@ def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
             continue
         if field.enum_type is not None:
             words = [value] if isinstance(value, str) else value
-            value = [_number(field.enum_type, word) for word in words]
+            value = [_parse_enum(field.enum_type, word) for word in words]
             value = value if field.is_repeated else value[0]
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             container.ClearField(last)
-            getattr(container, last).update(split_assignment(each) for each in value)
+            getattr(container, last).update(split_assignment(entry) for entry in value)
         elif field.is_repeated:
             container.ClearField(last)
             getattr(container, last).extend(value)
@@ -78,8 +78,8 @@ def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
     return paths
 
 
-def field_of(spec: Any, parameter: click.Parameter) -> tuple[str, Any] | None:
-    """Returns the path and the descriptor of the field that an option sets as a whole, or None if there is none."""
+def find_option_field(spec: Any, parameter: click.Parameter) -> tuple[str, Any] | None:
+    """Returns the path and descriptor of the spec field that corresponds to an option, or None if there is none."""
     *parents, last = path = str(parameter.name).split("__")
     parent = reduce(lambda message, name: getattr(message, name, None), parents, spec)
     if parent is not None and (field := parent.DESCRIPTOR.fields_by_name.get(last)):
@@ -88,14 +88,18 @@ def field_of(spec: Any, parameter: click.Parameter) -> tuple[str, Any] | None:
 
 
 def unset_option(spec: Any, spec_options: Sequence[Decorator]) -> Decorator:
-    """Returns --unset, which removes what one of the other options has given. Verbs get the paths of the fields."""
+    """Returns the --unset option, which takes option names and passes their field paths to the command."""
     parameters = combined(*spec_options)(click.Command(None)).params
-    paths = {p.opts[-1][2:]: found[0] for p in parameters if (found := field_of(spec, p))}
+    paths = {
+        parameter.opts[-1][2:]: field[0]
+        for parameter in parameters
+        if (field := find_option_field(spec, parameter))
+    }
     if hasattr(spec, "strategy"):
         paths["strategy"] = "strategy"
     return option(
         "--unset OPTION",
-        f"Remove the value of an option, such as {next(iter(paths), 'tag')}. Repeatable.",
+        f"Clear the field that an option sets, such as {next(iter(paths), 'tag')}. Repeatable.",
         multiple=True,
         type=click.Choice(sorted(paths)),
         callback=lambda context, _, names: [paths[name] for name in dict.fromkeys(names)],
@@ -103,15 +107,15 @@ def unset_option(spec: Any, spec_options: Sequence[Decorator]) -> Decorator:
 
 
 def unset(spec: Any, paths: Sequence[str], set_paths: Sequence[str]) -> Sequence[str]:
-    """Clears fields of a spec, and returns their paths. Raises `BadInput` for one that is also in `set_paths`."""
+    """Clears spec fields and returns their paths. Raises `BadInput` if a path is also in `set_paths`."""
     for path in paths:
         if path in set_paths:
-            raise BadInput(f"{path} is both set and unset", "remove one of the two options")
+            raise BadInput(f"cannot both set and unset {path}", "remove one of the two options")
         *parents, last = path.split(".")
         reduce(getattr, parents, spec).ClearField(last)
     return paths
 
 
-def _number(enum: Any, word: str) -> int:
+def _parse_enum(enum: Any, word: str) -> int:
     name = word.upper().replace("-", "_")
     return next(int(n) for n in enum.values_by_number if enum_name(enum, n) == name)

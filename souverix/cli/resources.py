@@ -30,7 +30,7 @@ from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
     fill,
-    repeat_if_changed,
+    retry_on_etag_mismatch,
     send,
     unset,
     unset_option,
@@ -41,50 +41,50 @@ from souverix.client.errors import BadInput, Refused
 from souverix.formatting import whole_numbers
 from souverix.settings.options import Decorator, combined
 
-#: The field that controllers compute inside of what clients write.
+#: A server-computed field inside otherwise writable messages.
 COMPUTED = "config_hash"
 
 
 @dataclass(frozen=True)
 class NodeImpact:
-    """How a resource changes the nodes of its domain and below. Such writes are confirmed."""
+    """Describes which writes to a resource affect nodes in its domain subtree, and may need confirmation."""
 
-    #: The methods that can change nodes, of "Create", "Update" and "Delete".
+    #: The methods that can affect nodes: any of "Create", "Update" and "Delete".
     methods: Sequence[str]
-    #: The fields of the spec whose update can change nodes.
+    #: The spec fields that can affect nodes when they are updated.
     fields: Sequence[str]
-    #: Returns the filter of the nodes that a spec applies to; empty for all.
+    #: Returns the node filter for a spec. An empty filter matches all nodes.
     node_filter: Callable[[Any], str] = lambda spec: ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Resource:
-    """One kind of resource."""
+    """The CLI definition of a resource kind."""
 
     message: type[Any]
-    #: What people call one, such as "role binding", and several.
+    #: The singular and plural display names, such as "role binding".
     noun: str
     plural: str
-    #: The form of names, such as "domains/*/policies/*", and how the help shows them.
+    #: The resource name pattern, such as "domains/*/policies/*", and its placeholder in help texts.
     names: str
     metavar: str = "DOMAIN/ID"
-    #: The name of a resource, for examples.
+    #: A resource name to use in examples.
     example: str
     columns: Columns = field(default_factory=dict)
-    #: The fields that clients can write. A file replaces those that it contains.
+    #: The top-level fields that clients can write. `set -f` replaces each one that is present in the file.
     writable: Sequence[str] = ("spec",)
-    #: The kind in commands, if it is not the noun.
+    #: The kind's name on the command line, if it differs from `noun`.
     word: str = ""
-    #: Options of lists and watches, named like the fields of their requests.
+    #: List and watch options, named after the request fields that they set.
     filters: Sequence[Decorator] = ()
-    #: Options of `create` and `set`, named like the fields of the spec.
+    #: Options for `create` and `set`, named after the spec fields that they set.
     spec_options: Sequence[Decorator] = ()
-    #: Other fields of requests that read one resource.
+    #: Extra field values for Get requests.
     reading: Mapping[str, Any] = field(default_factory=dict)
     node_impact: NodeImpact | None = None
-    #: Takes the written resource and the options. Returns a warning, or "".
+    #: Returns a warning, or an empty string, given the written resource and the option values.
     warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
-    #: Shows what a write would do to nodes. Takes the resource before and after it, and whether it is a dry run.
+    #: Prints a write's effect on nodes, given the old resource, the new resource and whether this is a dry run.
     preview: Callable[[Session, Any, Any, bool], None] | None = None
 
     def __post_init__(self) -> None:
@@ -97,45 +97,45 @@ class Resource:
 
     @property
     def listed_by(self) -> str:
-        """The command that shows the names."""
+        """The command that lists valid names for this kind."""
         return "get domains" if self.metavar == "DOMAIN" else f"get {self._forms[-1]}"
 
     @property
     def argument(self) -> Decorator:
-        """The argument `name` of commands for one resource."""
+        """The `name` argument for commands that operate on one resource."""
         return options.name_argument(self.names, self.metavar, self.listed_by)
 
     @property
     def optional_argument(self) -> Decorator:
-        """Like `argument`, for commands that also work without a name. The name is then empty."""
+        """An optional `name` argument that defaults to an empty string."""
         return options.name_argument(self.names, self.metavar, self.listed_by, required=False)
 
     def request(self, method: str, **fields: Any) -> Any:
-        """Returns the request of a method, such as "Get"."""
+        """Builds the request for a method, such as "Get"."""
         return GetMessageClass(self.request_type(method))(**fields)
 
     def get_request(self, name: str, **fields: Any) -> Any:
-        """Returns the request that reads the resource with this full name."""
+        """Builds the Get request for a full resource name."""
         request = self.request("Get", name=name, **fields)
         fill(request, self.reading)
         return request
 
     @property
     def field(self) -> str:
-        """The field of requests, replies and files that holds the resource, such as "binding"."""
+        """The name of the field that wraps the resource in requests, replies and files, such as "binding"."""
         messages = self.message.DESCRIPTOR.file.message_types_by_name
-        holder = (
+        wrapper = (
             self.request_type("Update") or messages[f"Get{self.message.DESCRIPTOR.name}Response"]
         )
-        return self._field(GetMessageClass(holder)())
+        return self._field(GetMessageClass(wrapper)())
 
     @property
     def json_parts(self) -> list[str]:
-        """The writable fields, as they are named in JSON."""
+        """The JSON names of the writable fields."""
         return [self.message.DESCRIPTOR.fields_by_name[part].json_name for part in self.writable]
 
     def declared_fields(self, resource: Any, also: Sequence[str] = ()) -> dict[str, Any]:
-        """Returns the writable fields of a resource and `also` these, without what controllers compute."""
+        """Returns a JSON document with a resource's writable fields and the extra fields in `also`."""
         declared = self.message()
         FieldMask(paths=[*also, *self.writable]).MergeMessage(resource, declared)
         return {
@@ -143,9 +143,9 @@ class Resource:
         }
 
     def creation(self, resource: Any) -> Any:
-        """Returns the request that creates a resource, which has its full name."""
+        """Builds the Create request for a resource, whose full name must be set."""
         request = self.request("Create")
-        *parent_ids, id = options.ids_in(self.names, resource.name, self.listed_by)
+        *parent_ids, id = options.parse_resource_ids(self.names, resource.name, self.listed_by)
         setattr(request, f"{self.field}_id", id)
         if domain := "".join(parent_ids) or getattr(resource, "domain", ""):
             request.domain = domain
@@ -159,21 +159,25 @@ class Resource:
         return getattr(reply, self._field(reply))
 
     def fetch(self, session: Session, name: str, **fields: Any) -> tuple[Any, Any]:
-        """Returns the reply with the resource of this full name, and the resource. Raises `Refused`."""
+        """Fetches a resource by full name and returns (reply, resource). Raises `Refused`."""
         reply = session.connection.call(self.get_request(name, **fields))
         return reply, self.resource_in(reply)
 
     def update(
         self, session: Session, changed: Any, paths: Iterable[str], option_values: Mapping[str, Any]
     ) -> Any:
-        """Writes some fields of a resource, which has its name and etag, and returns the reply.
+        """Updates a resource and returns the reply. Raises `Refused` and any error from `confirm`.
 
-        Raises `Refused`, and what `confirm` raises.
+        Args:
+            session: The CLI session.
+            changed: The resource with its name, expected etag and new field values.
+            paths: The update mask, such as `spec.labels`.
+            option_values: The command's options, which are copied into the request.
         """
         mask = FieldMask(paths=paths)
         request = self.request("Update", update_mask=mask, **{self.field: changed})
 
-        def versions() -> tuple[Any, Any]:
+        def fetch_versions() -> tuple[Any, Any]:
             _, before = self.fetch(session, changed.name)
             after = self.message(name=before.name, spec=before.spec)
             mask.MergeMessage(
@@ -182,9 +186,9 @@ class Resource:
             return before, after
 
         impact = self.node_impact
-        # The path "spec" has no field after it, and replaces all of them.
+        # The bare path "spec" replaces all spec fields.
         if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
-            self.confirm_write(session, request, changed.name, versions, option_values)
+            self.confirm_write(session, request, changed.name, fetch_versions, option_values)
         return send(session, request, option_values)
 
     def changed_nodes(self, before: Any, after: Any) -> Subtree | None:
@@ -200,8 +204,12 @@ class Resource:
             getattr(before.spec, f) == getattr(after.spec, f) for f in impact.fields
         ):
             return None
-        filters = (impact.node_filter(each.spec) for each in (before, after) if each is not None)
-        return Subtree(_domain_of((after or before).name), any_of(filters))
+        filters = (
+            impact.node_filter(resource.spec)
+            for resource in (before, after)
+            if resource is not None
+        )
+        return Subtree(_resource_domain((after or before).name), any_of(filters))
 
     def confirmation_options(self, method: str) -> list[Decorator]:
         """Returns --yes if a method, such as "Update", can change many nodes."""
@@ -217,16 +225,16 @@ class Resource:
     ) -> None:
         """Previews a write and asks for confirmation. `versions` fetches the resource before and after the write."""
         if self.preview:
-            with suppress(Refused):  # The write itself reports why it is rejected.
+            with suppress(Refused):  # The actual write will report the error.
                 self.preview(session, *versions(), option_values["validate_only"])
 
         def count_nodes() -> int | None:
             try:
-                count = Subtree(_domain_of(name)).count(session)
+                count = Subtree(_resource_domain(name)).count(session)
                 if count is not None and count <= MAX_NODES_WITHOUT_PROMPT:
                     return count
-                changed = self.changed_nodes(*versions())
-                return changed.count(session) if changed else 0
+                affected_nodes = self.changed_nodes(*versions())
+                return affected_nodes.count(session) if affected_nodes else 0
             except Refused:
                 return None
 
@@ -234,8 +242,9 @@ class Resource:
         if (count is None or count > MAX_NODES_WITHOUT_PROMPT) and not (
             option_values["yes"] or option_values["validate_only"]
         ):
-            dry_run(session, request)  # Nobody is asked about a write that would be refused.
-            count = count_nodes() if count is None else count  # A failover may have passed.
+            dry_run(session, request)  # Do not prompt for a write that would be rejected.
+            # Retry in case a failover has completed.
+            count = count_nodes() if count is None else count
         confirm(session, count, option_values)
 
     def present_write(
@@ -247,25 +256,26 @@ class Resource:
             if isinstance(value, self.message) and (warning := self.warning(value, option_values)):
                 session.output.warn(warning)
 
-    # Each method adds one command to a verb.
+    # Each of the following methods registers one command under a verb.
 
     def add_get(self, about: str = "", example: str = "--domain region-a") -> None:
         """Adds `get KIND [NAME]`. `about` is added to its help."""
         has_get = self.request_type("Get") is not None
 
-        def run(session: Session, name: str = "", **given: Any) -> None:
-            if name and not self.watches_one(given):
+        def run(session: Session, name: str = "", **option_values: Any) -> None:
+            if name and not self.watches_one(option_values):
                 reply, resource = self.fetch(session, name)
                 present_rows(session, reply, self.columns, [resource])
                 return
             empty_note = f"no {self.plural}"
             reply = listing.send_list(
-                session, self.request("List"), given, self.columns, empty_note, name
+                session, self.request("List"), option_values, self.columns, empty_note, name
             )
             inherited_from = getattr(reply, "inherited_from", ())
             if inherited_from and session.output.is_table:
                 session.output.note(
-                    f"{self.plural} of domains above can apply here too: see --domain {', '.join(inherited_from)}"
+                    f"{self.plural} may also be inherited from ancestor domains; see --domain "
+                    f"{', '.join(inherited_from)}"
                 )
 
         self.add_command(
@@ -281,12 +291,12 @@ class Resource:
 
     @staticmethod
     def watches_one(option_values: Mapping[str, Any], *allowed: str) -> bool:
-        """For a `get` with a name: tells whether -w is given.
+        """Returns whether `get` with a resource name was given -w.
 
-        Raises `BadInput` for the options that select among many, except for those `allowed`.
+        Raises `BadInput` if a list option outside `allowed` is set.
         """
         listing.reject_selector(option_values)
-        options.refuse_others("a name", "name", "watch", *allowed)
+        options.reject_other_options("a name", "name", "watch", *allowed)
         return bool(option_values.get("watch"))
 
     def add_describe(self, about: str = "") -> None:
@@ -299,20 +309,22 @@ class Resource:
         self.add_command(verbs.describe, run, help, self.example, self.argument)
 
     def add_create(self, example: str) -> None:
-        """Adds `create KIND NAME`, from options, from a file, or from both."""
+        """Adds `create KIND NAME`, which builds the resource from options, a file or both."""
 
-        def run(session: Session, **given: Any) -> None:
-            resource = self.draft(session, given)
+        def run(session: Session, **option_values: Any) -> None:
+            resource = self.draft(session, option_values)
             request = self.creation(resource)
             if self.confirmation_options("Create"):
-                self.confirm_write(session, request, resource.name, lambda: (None, resource), given)
-            reply = send(session, request, given)
-            self.present_write(session, reply, resource.name, "created", given)
+                self.confirm_write(
+                    session, request, resource.name, lambda: (None, resource), option_values
+                )
+            reply = send(session, request, option_values)
+            self.present_write(session, reply, resource.name, "created", option_values)
 
         self.add_command(
             verbs.create,
             run,
-            f"Create {self.with_article}. Its fields come from options or from a file. Options override the file.",
+            f"Create {self.with_article} from options or a file. Options override values in the file.",
             f"{self.example} {example}",
             self.draft_options,
             *self.confirmation_options("Create"),
@@ -321,16 +333,16 @@ class Resource:
 
     @property
     def draft_options(self) -> Decorator:
-        """The parameters of a command that needs a whole resource: its name, a file, and the options of the spec."""
+        """The parameters that define a complete resource: name, file and spec options."""
         return combined(self.optional_argument, self._file, *self.spec_options)
 
     def draft(self, session: Session, option_values: dict[str, Any]) -> Any:
-        """Returns the resource that the `draft_options` describe, and removes its name and file from `option_values`.
+        """Builds a resource from the `draft_options`, removing "name" and "file" from `option_values`.
 
         Raises `BadInput`.
         """
         name, file = option_values.pop("name"), option_values.pop("file")
-        encrypt = _encryption(session, name, option_values)
+        encrypt = _select_encryptor(session, name, option_values)
         from_file = (
             read_resource(file, self.field, self.message, encrypt) if file else self.message()
         )
@@ -338,7 +350,7 @@ class Resource:
             name = options.full_name(
                 self.names, f"{from_file.domain}/{from_file.id}", self.listed_by
             )
-            encrypt = _encryption(session, name, option_values)
+            encrypt = _select_encryptor(session, name, option_values)
         resource = self.message(name=name, spec=from_file.spec)
         fill(resource.spec, option_values)
         if edits := ComponentEdits(option_values, encrypt):
@@ -346,13 +358,13 @@ class Resource:
         return resource
 
     def _edit_components(self, session: Session, resource: Any, edits: ComponentEdits) -> None:
-        """Applies the component options. An omitted name is looked up in the spec, or else on the selected nodes."""
+        """Applies the component options. An omitted component name is inferred from the spec or the selected nodes."""
         spec, impact = resource.spec, self.node_impact
 
         def find_components() -> set[str]:
             return set(spec.components) or fetch_reported_components(
                 session,
-                domain=_domain_of(resource.name),
+                domain=_resource_domain(resource.name),
                 include_subtree=True,
                 filter=impact.node_filter(spec) if impact else "",
             )
@@ -363,54 +375,57 @@ class Resource:
         """Adds `set KIND NAME`. `about` is added to its help."""
 
         def run(
-            session: Session, name: str, file: str | None, etag: str | None, **given: Any
+            session: Session, name: str, file: str | None, etag: str | None, **option_values: Any
         ) -> None:
             changed = self.message(name=name)
-            replaced: list[str] = []
-            encrypt = _encryption(session, name, given)
+            replaced_fields: list[str] = []
+            encrypt = _select_encryptor(session, name, option_values)
             if file:
                 from_file = read_resource(file, self.field, self.message, encrypt)
                 if from_file.name not in ("", name):
                     raise BadInput(
                         f"{file} describes {from_file.name}, not {name}",
-                        "name the resource that the file describes",
+                        "use the same name on the command line as in the file",
                     )
-                replaced = [field for field in self.writable if from_file.HasField(field)]
-                for field in replaced:
+                replaced_fields = [field for field in self.writable if from_file.HasField(field)]
+                for field in replaced_fields:
                     getattr(changed, field).CopyFrom(getattr(from_file, field))
                 etag = etag or from_file.etag
             changed.etag = etag or ""
-            edits = ComponentEdits(given, encrypt)
+            edits = ComponentEdits(option_values, encrypt)
 
             def write() -> Any:
                 if edits and not file:
                     _, current = self.fetch(session, name)
                     changed.spec.CopyFrom(current.spec)
                     changed.etag = etag or current.etag
-                set_paths = fill(changed.spec, given)
-                set_paths += unset(changed.spec, given["unset"], set_paths)
+                set_paths = fill(changed.spec, option_values)
+                set_paths += unset(changed.spec, option_values["unset"], set_paths)
                 if edits:
                     self._edit_components(session, changed, edits)
                     set_paths.append("components")
                 if not set_paths and not file:
                     raise BadInput(
-                        "no change is given", "name a field to change, or give a file with -f"
+                        "no changes specified", "specify a field to change, or a file with -f"
                     )
                 return self.update(
-                    session, changed, replaced or [f"spec.{path}" for path in set_paths], given
+                    session,
+                    changed,
+                    replaced_fields or [f"spec.{path}" for path in set_paths],
+                    option_values,
                 )
 
-            reply = write() if etag else repeat_if_changed(write)
-            written = f": {', '.join(replaced).replace('_', ' ')}" if replaced else ""
-            self.present_write(session, reply, name, f"changed{written}", given)
+            reply = write() if etag else retry_on_etag_mismatch(write)
+            suffix = f": {', '.join(replaced_fields).replace('_', ' ')}" if replaced_fields else ""
+            self.present_write(session, reply, name, f"changed{suffix}", option_values)
 
         self.add_command(
             verbs.set_,
             run,
-            f"Change {self.with_article}. Options change only the fields that they name. A file replaces the whole"
-            f" {' and the whole '.join(self.writable).replace('_', ' ')} that it contains.\n\n"
-            "An etag in the file is used unless --etag is given. If somebody else has changed the resource meanwhile,"
-            f" the exit code is 4.{about}",
+            f"Update {self.with_article}. Options change individual fields. A file replaces the "
+            f"entire {' or '.join(self.writable).replace('_', ' ')} that it contains.\n\nAn etag in "
+            "the file is used unless --etag is given. If the etag no longer matches, the command "
+            f"fails with exit code 4.{about}",
             f"{self.example} {example}",
             self.argument,
             self._file,
@@ -434,16 +449,30 @@ class Resource:
         reason: Decorator = options.reason_option,
         more: Sequence[Decorator] = (),
     ) -> None:
-        """Adds a command that calls a method, such as "Approve", with the name, the etag and perhaps a reason."""
+        """Adds a command that calls an RPC on one resource, identified by name and optional etag.
 
-        def run(session: Session, name: str, **given: Any) -> None:
+        Args:
+            group: The command group to add the command to.
+            method: The RPC's verb, such as "Approve".
+            about: Additional help text.
+            reason: The --reason option to use if the request has a reason field.
+            more: Additional options.
+        """
+
+        def run(session: Session, name: str, **option_values: Any) -> None:
             request = self.request(method, name=name)
             if self.confirmation_options(method):
                 self.confirm_write(
-                    session, request, name, lambda: (self.fetch(session, name)[1], None), given
+                    session,
+                    request,
+                    name,
+                    lambda: (self.fetch(session, name)[1], None),
+                    option_values,
                 )
-            reply = send(session, request, given)
-            self.present_write(session, reply, name, f"{method.lower().removesuffix('e')}ed", given)
+            reply = send(session, request, option_values)
+            self.present_write(
+                session, reply, name, f"{method.lower().removesuffix('e')}ed", option_values
+            )
 
         has_reason = "reason" in self.request_type(method).fields_by_name
         self.add_command(
@@ -479,10 +508,10 @@ class Resource:
 
     @property
     def _file(self) -> Decorator:
-        return options.file_option(f"The whole spec, or a whole {self.noun}")
+        return options.file_option(f"File with the spec or the complete {self.noun}")
 
     def request_type(self, method: str) -> Any:
-        """Returns the descriptor of a method's request, or None if the API lacks the method."""
+        """Returns the request descriptor for a method, or None if the kind does not support the method."""
         descriptor = self.message.DESCRIPTOR
         noun = descriptor.name
         if method == "List":
@@ -495,17 +524,17 @@ class Resource:
         return next(f.name for f in fields if f.message_type == self.message.DESCRIPTOR)
 
 
-def _domain_of(name: str) -> str:
-    """Returns the domain in the full name of a resource."""
+def _resource_domain(name: str) -> str:
+    """Returns the domain ID in a full resource name."""
     return name.split("/")[1]
 
 
-def _encryption(session: Session, name: str, option_values: Mapping[str, Any]) -> Encrypt:
-    """Returns what encrypts secrets for the domain of the resource with this name, if it can have any."""
+def _select_encryptor(session: Session, name: str, option_values: Mapping[str, Any]) -> Encrypt:
+    """Returns the `Encrypt` function for a resource's domain, or one that rejects secrets if they are unsupported."""
     if not name or "key_holder" not in option_values:
         return reject_secret
     from souverix.cli.encryption import (
-        domain_encryptor,  # Not at the top: most commands need no cryptography.
+        domain_encryptor,  # Imported lazily: most commands need no cryptography.
     )
 
     return domain_encryptor(session, name.split("/")[1], option_values["key_holder"])

@@ -1,4 +1,4 @@
-"""Shows results of all kinds of resources in the same way: styles, marks, ages, and the outcome of a write."""
+"""Result formatting shared by all resource kinds: colours, flags, ages and write outcomes."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from souverix.formatting import counted, enum_field_name
 from souverix.v1.reads_pb2 import ReadModelFreshness
 from souverix.v1.receipt_pb2 import WriteReceipt
 
-#: The columns of a table. Each shows a field, such as "spec.version", or what a function returns for a message.
+#: Maps each column heading to a field path, such as "spec.version", or to a function that formats a message.
 Columns = Mapping[str, str | Callable[[Any], Cell]]
 
-# The style of a word is the same in all tables.
+# A status has the same colour in every table.
 _STYLES = {
     "green": {
         "LIVE", "ACTIVE", "OK", "SUCCEEDED", "ALLOWED", "intact", "IN_SPEC", "VERIFIED", "SCHEDULED", "COMPLIANT",
@@ -38,21 +38,21 @@ _STYLES = {
         "CANCELLED", "UNSIGNED", "UNVERIFIABLE", "UNVERIFIED", "corrupt", "HIGH", "CRITICAL",
     },
 }  # fmt: skip
-_STYLE_OF = {word: style for style, words in _STYLES.items() for word in words}
+_STYLE_BY_STATUS = {word: style for style, words in _STYLES.items() for word in words}
 
 
-def word(message: Message, field: str) -> Text:
-    """Returns a cell with the word of an enum field, in the word's colour."""
-    return coloured(enum_field_name(message, field))
+def enum_cell(message: Message, field: str) -> Text:
+    """Returns a cell with an enum field's value, coloured by status."""
+    return status_cell(enum_field_name(message, field))
 
 
-def coloured(text: str) -> Text:
-    """Returns a cell with a word in its colour."""
-    return styled(text, _STYLE_OF.get(text, ""))
+def status_cell(text: str) -> Text:
+    """Returns a cell with a status in its standard colour."""
+    return styled(text, _STYLE_BY_STATUS.get(text, ""))
 
 
-def marks(resource: Any) -> Cell:
-    """Returns a cell with important marks: "unconfirmed", "conflict: policy"."""
+def flags_cell(resource: Any) -> Cell:
+    """Returns a cell with a resource's flags, such as "unconfirmed" or "conflict: policy"."""
     parts = [styled("unconfirmed", "yellow")] if resource.unconfirmed else []
     if resource.conflicted_aspects:
         parts.append(styled(f"conflict: {', '.join(resource.conflicted_aspects)}", "red"))
@@ -60,7 +60,7 @@ def marks(resource: Any) -> Cell:
 
 
 def scoped_id(resource: Any) -> str:
-    """Returns the id of a resource with its domain: "region-a/base"."""
+    """Returns a resource ID qualified by its domain, such as "region-a/base"."""
     return f"{resource.domain}/{resource.id}"
 
 
@@ -70,41 +70,43 @@ def age(message: Message, field: str) -> str:
     return format_age(time)
 
 
-def due(message: Message, field: str) -> str:
-    """Returns a cell with the time until something is expected: "in 5m", or "now" once that time has come."""
+def format_due_time(message: Message, field: str) -> str:
+    """Returns the time remaining until a timestamp field, such as "in 5m", or "now" if it has passed."""
     text = age(message, field)
     return text if text.startswith("in ") else "now" if message.HasField(field) else ""
 
 
-def columns_of(*fields: str) -> Columns:
-    """Returns columns that are named like their fields."""
+def field_columns(*fields: str) -> Columns:
+    """Returns columns whose headings are derived from the field names."""
     return {field.rpartition(".")[2].replace("_", " ").upper(): field for field in fields}
 
 
-def cells(columns: Columns, message: Message) -> list[Cell]:
-    """Returns a message as a row of a table."""
+def format_row(columns: Columns, message: Message) -> list[Cell]:
+    """Formats a message as a table row."""
     return [
         cell(message, source) if isinstance(source, str) else source(message)
         for source in columns.values()
     ]
 
 
-def rows_of(columns: Columns, messages: Sequence[Any]) -> list[tuple[Cell, ...]]:
-    """Returns the `cells` of many messages of one type. Rows share equal cells, so nobody may change them."""
+def format_rows(columns: Columns, messages: Sequence[Any]) -> list[tuple[Cell, ...]]:
+    """Formats messages of one type as table rows. Cells are shared between rows and must not be modified."""
     if not messages:
         return []
-    return list(zip(*(_column(source, messages) for source in columns.values()), strict=True))
+    return list(
+        zip(*(_format_column(source, messages) for source in columns.values()), strict=True)
+    )
 
 
-def _column(source: str | Callable[[Any], Cell], messages: Sequence[Any]) -> Iterable[Cell]:
-    """Formats each distinct value of a field only once."""
+def _format_column(source: str | Callable[[Any], Cell], messages: Sequence[Any]) -> Iterable[Cell]:
+    """Formats one column, processing each distinct field value only once."""
     if not isinstance(source, str):
         return map(source, messages)
-    holder, name = _holder(messages[0], source)
-    field = holder.DESCRIPTOR.fields_by_name[name]
+    parent, name = _resolve_field_path(messages[0], source)
+    field = parent.DESCRIPTOR.fields_by_name[name]
     values = list(map(attrgetter(source), messages))
     if isinstance(values[0], Timestamp):
-        # The zero time is shown like an absent one.
+        # A zero timestamp is displayed as unset, so field presence can be ignored.
         values = [(time.seconds, time.nanos) for time in values]
     elif field.has_presence or field.is_repeated or isinstance(values[0], float):
         return (cell(message, source) for message in messages)
@@ -116,24 +118,24 @@ def _column(source: str | Callable[[Any], Cell], messages: Sequence[Any]) -> Ite
 
 
 def exact_time(path: str) -> Callable[[Any], str]:
-    """Returns the source of a column that shows a time itself instead of its age."""
+    """Returns a column formatter that shows a timestamp instead of its age."""
 
     def format_cell(message: Any) -> str:
-        message, name = _holder(message, path)
+        message, name = _resolve_field_path(message, path)
         return format_time(getattr(message, name)) if message.HasField(name) else ""
 
     return format_cell
 
 
-def _holder(message: Any, path: str) -> tuple[Any, str]:
-    """Returns the message that has the field at the end of a path, and the field's name."""
+def _resolve_field_path(message: Any, path: str) -> tuple[Any, str]:
+    """Resolves a field path to the containing message and the field name."""
     *parents, name = path.split(".")
     return reduce(getattr, parents, message), name
 
 
 def cell(message: Any, path: str) -> Cell:
-    """Formats a field: the age of a time, the word of an enum in its colour, "" if the field is not set."""
-    message, name = _holder(message, path)
+    """Formats a field as a cell. Timestamps appear as ages, enums are coloured, and unset fields are empty."""
+    message, name = _resolve_field_path(message, path)
     field, value = message.DESCRIPTOR.fields_by_name[name], getattr(message, name)
     if field.has_presence and not message.HasField(name):
         return ""
@@ -143,29 +145,35 @@ def cell(message: Any, path: str) -> Cell:
         return f"{value:g}"
     if field.is_repeated:
         return describe.format_scalars(field, value) or ""
-    return word(message, name) if field.enum_type else describe.format_scalar(field, value) or ""
+    return (
+        enum_cell(message, name) if field.enum_type else describe.format_scalar(field, value) or ""
+    )
 
 
 def show_table(
     session: Session, columns: Columns, items: Iterable[Any], empty_note: str = ""
 ) -> None:
-    """Prints a table with one row for each item. `empty_note` is the note without items."""
+    """Prints a table with one row per item, or `empty_note` if there are no items."""
     items = list(items)
-    if session.output.prints_names and items and all(getattr(each, "name", "") for each in items):
-        for each in items:
-            session.output.name(each.name)
+    if session.output.prints_names and items and all(getattr(item, "name", "") for item in items):
+        for item in items:
+            session.output.name(item.name)
     else:
-        shown = {name: source for name, source in columns.items() if session.output.shows(name)}
-        session.output.table(tuple(shown), rows_of(shown, items), empty_note)
+        visible_columns = {
+            name: source for name, source in columns.items() if session.output.shows(name)
+        }
+        session.output.table(
+            tuple(visible_columns), format_rows(visible_columns, items), empty_note
+        )
 
 
 def labels(resource: Any) -> str:
-    """Returns a cell with the labels of a resource: "site=harbour,tier=edge"."""
+    """Formats a resource's labels, as in "site=harbour,tier=edge"."""
     return ",".join(f"{key}={value}" for key, value in sorted(resource.spec.labels.items()))
 
 
 def present(session: Session, reply: Message, show: Callable[[], None]) -> None:
-    """Prints the reply as JSON or YAML, or calls `show` to print it for people."""
+    """Prints the reply as JSON or YAML, or calls `show` for human-readable output."""
     if session.output.is_table:
         show()
     else:
@@ -175,7 +183,7 @@ def present(session: Session, reply: Message, show: Callable[[], None]) -> None:
 def present_rows(
     session: Session, reply: Message, columns: Columns, items: Iterable[Any], empty_note: str = ""
 ) -> None:
-    """Prints the reply as JSON or YAML, or its items like `show_table`."""
+    """Prints `reply` as JSON or YAML, or passes `columns`, `items` and `empty_note` to `show_table`."""
     present(session, reply, lambda: show_table(session, columns, items, empty_note))
 
 
@@ -190,8 +198,13 @@ def present_details(session: Session, reply: Message, subject: Message) -> None:
 
 
 def present_write(session: Session, reply: Message, done: str, etag: str | None = None) -> None:
-    """Prints the outcome of a write. `done` says what was written, such as "policy a1/p1 set". `etag` is the one that
-    the command's `--etag` takes, if that is not the resource's.
+    """Prints the outcome of a write.
+
+    Args:
+        session: The CLI session.
+        reply: The reply to the write.
+        done: A summary, such as "policy a1/p1 changed".
+        etag: The etag to print, if the command's `--etag` expects a value other than the resource's etag.
     """
     receipt: WriteReceipt = getattr(reply, "receipt", WriteReceipt())
     etags = [value.etag for _, value in reply.ListFields() if hasattr(value, "etag")]
@@ -202,50 +215,48 @@ def present_write(session: Session, reply: Message, done: str, etag: str | None 
         if not receipt.domain and not receipt.repeated_request:
             session.output.line("the request is valid; nothing was written (--dry-run)")
             return
-        parts = [done, *(f"etag {each}" for each in etags if each), f"by {receipt.controller}"]
+        parts = [done, *(f"etag {value}" for value in etags if value), f"by {receipt.controller}"]
         if receipt.durable_at:
             parts.append(f"durable at {', '.join(receipt.durable_at)}")
         session.output.line(*parts)
 
     present(session, reply, show)
-    warn_of_writes(session, [receipt])
+    warn_about_writes(session, [receipt])
     if receipt.repeated_request:
-        session.output.note(
-            "this request was already carried out earlier: this is its first outcome"
-        )
+        session.output.note("this request was already applied; showing the original result")
 
 
-def warn_of_writes(session: Session, receipts: Iterable[WriteReceipt]) -> None:
-    """Warns of unconfirmed writes and of writes that have not arrived yet, once for each controller."""
+def warn_about_writes(session: Session, receipts: Iterable[WriteReceipt]) -> None:
+    """Warns about writes that are unconfirmed or not yet replicated, once per controller."""
     notes = []
     for receipt in receipts:
         if receipt.unconfirmed:
             notes.append(
-                f"written by {receipt.controller} under its autonomy: the write is unconfirmed until the"
-                " master-of-record has received it"
+                f"written autonomously by {receipt.controller}; the write is unconfirmed until the "
+                "master-of-record has received it"
             )
         if receipt.arrival_pending:
             notes.append(
-                f"written by {receipt.controller}; the controller that you asked has not received the write yet, and"
-                " shows it later"
+                f"written by {receipt.controller}; the change will be visible at the connected "
+                "controller once it has been replicated"
             )
     for note in dict.fromkeys(notes):
         session.output.warn(note)
 
 
 def note_freshness(session: Session, reply: Any) -> None:
-    """Prints the age of an answer, and the number of nodes whose latest changes it does not include yet."""
+    """Prints the age of the data in a reply, and the number of nodes whose latest changes are not yet included."""
     if not session.output.is_table:
         return
     if reply.HasField("as_of_time"):
         session.output.note(f"as of {age(reply, 'as_of_time')} ago")
     else:
         session.output.note(
-            "as of: unknown, because nothing has arrived yet from one of these domains"
+            "the age of this data is unknown because at least one domain has never synced"
         )
-    pending = getattr(reply, "read_model", ReadModelFreshness()).pending_node_count
-    if pending:
+    pending_count = getattr(reply, "read_model", ReadModelFreshness()).pending_node_count
+    if pending_count:
         session.output.note(
-            f"{counted(pending, 'node')} with changes that are not included yet: new nodes are missing, others are"
-            " filtered and counted as they were; `current` waits for them"
+            f"recent changes to {counted(pending_count, 'node')} are not included yet, so results may be "
+            "incomplete or stale; use `current` to wait for them"
         )

@@ -1,4 +1,4 @@
-"""Label selectors in the syntax of kubectl, such as `site=harbour,tier in (edge,core),!retired`."""
+"""kubectl-style label selectors, such as `site=harbour,tier in (edge,core),!retired`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from souverix.client.errors import BadInput
 
-# Without `*`, quotes and `\`, which have a meaning in filters.
+# Excludes `*`, quotes and `\`, which are special characters in filters.
 _WORD = r"""[^\s,()=!<>*"'\\]"""
 _REQUIREMENT = rf"""\s*(?: !\s*(?P<absent>{_WORD}+)
               | (?P<key>{_WORD}+) (?: \s*(?P<sign>==?|!=) \s*(?P<value>{_WORD}*)
@@ -20,7 +20,7 @@ class Requirement(NamedTuple):
     """A condition for one label."""
 
     key: str
-    #: The label has one of these values. Empty: it exists.
+    #: The accepted label values. If empty, the label only has to exist.
     values: tuple[str, ...]
     negated: bool
 
@@ -30,14 +30,14 @@ class Requirement(NamedTuple):
         return has_match != self.negated
 
     def as_filter(self) -> str:
-        """Returns the condition as a filter of nodes."""
+        """Converts the requirement to a node filter."""
         tests = [f'labels."{self.key}" = "{value}"' for value in self.values]
         test = " OR ".join(tests) or f'labels:"{self.key}"'
         return f"{'NOT ' if self.negated else ''}({test})"
 
 
 class Selector(NamedTuple):
-    """Conditions for labels, all of which must hold."""
+    """A set of label requirements, all of which must match."""
 
     requirements: tuple[Requirement, ...]
 
@@ -46,23 +46,26 @@ class Selector(NamedTuple):
         return all(requirement.matches(labels) for requirement in self.requirements)
 
     def as_filter(self) -> str:
-        """Returns the selector as a filter of nodes, which the controller evaluates."""
+        """Converts the selector to a node filter for server-side evaluation."""
         return " AND ".join(requirement.as_filter() for requirement in self.requirements)
 
 
 def parse_selector(text: str) -> Selector:
-    """Parses a selector. Raises `BadInput` if it is invalid or empty: an empty one would select everything."""
+    """Parses a selector. Raises `BadInput` if it is invalid, or empty (which would select everything)."""
     requirements: list[Requirement] = []
     position = 0
     while position < len(text) or not requirements:
         match = re.compile(_REQUIREMENT, re.VERBOSE).match(text, position)
         if match is None:
             raise BadInput(
-                f"{text!r} is not a label selector: the error is in {text[position:]!r}",
-                "write KEY=VALUE, KEY!=VALUE, 'KEY in (A,B)', 'KEY notin (A,B)', KEY or '!KEY', joined by commas",
+                f"invalid label selector {text!r}: syntax error at {text[position:]!r}",
+                "use KEY=VALUE, KEY!=VALUE, 'KEY in (A,B)', 'KEY notin (A,B)', KEY or '!KEY', "
+                "separated by commas",
             )
-        listed = match["value"] if match["sign"] else match["values"]
-        values = () if listed is None else tuple(value.strip() for value in listed.split(","))
+        value_list = match["value"] if match["sign"] else match["values"]
+        values = (
+            () if value_list is None else tuple(value.strip() for value in value_list.split(","))
+        )
         negated = bool(match["absent"]) or match["sign"] == "!=" or match["set"] == "notin"
         requirements.append(Requirement(match["absent"] or match["key"], values, negated))
         position = match.end()

@@ -1,6 +1,6 @@
-"""One run of the command line: its global options, output, connection and trace.
+"""The state of one CLI invocation: global options, output, connection and trace.
 
-It connects only when a verb makes its first call.
+The connection is opened on the first RPC.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from souverix.telemetry.port import NO_SPAN, OFF, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import start
 
-# Name of the program in traces.
+# The service name in traces.
 SERVICE_NAME = "souverixctl"
 # Value of --traceparent that starts a new trace.
 NEW_TRACE = "new"
 
 
 class Session:
-    """The options, output and connection that a verb works with."""
+    """The options, output and connection available to a command."""
 
     def __init__(self, settings: ChainMap[str, Any], verb: str = "souverixctl") -> None:
         self._settings = settings
         self._verb = verb
         self._telemetry = OFF
         self._span = NO_SPAN
-        #: The most nodes that the verb changes, once it has counted them. None: unknown.
+        #: The maximum number of nodes that the command affects, or None if unknown. Set by `confirm`.
         self.changed_node_count: int | None = 0
         self.output = Output(
             Format(settings.get("output", Format.TABLE)), color=not settings.get("no_color", False)
@@ -51,19 +51,19 @@ class Session:
 
     @cached_property
     def connection(self) -> Connection:
-        """The connection for all calls. Raises BadInput if the options are missing or invalid."""
+        """The API client. Raises BadInput if the connection options are missing or invalid."""
         context = self.context
         renew_if_due(context, self.output.note)
         return Connection(context, self.output)
 
     def reconnect(self) -> None:
-        """Makes the next call connect again, with the certificate as it is then."""
+        """Closes the connection, so that the next RPC reconnects and reloads the certificate."""
         if "connection" in self.__dict__:
             self.__dict__.pop("connection").close()
 
     @property
     def context(self) -> Context:
-        """Where to connect, and as whom. Raises BadInput."""
+        """The server addresses and credentials. Raises BadInput."""
         return replace(client_context(self._settings), traceparent=self.trace)
 
     @property
@@ -73,29 +73,29 @@ class Session:
 
     @property
     def context_fields(self) -> dict[str, Any]:
-        """The fields of a context that were given as options. Raises `BadInput` for an invalid --timeout."""
+        """The context fields that were set on the command line. Raises `BadInput` for an invalid --timeout."""
         return context_fields(self._settings)
 
     @cached_property
     def trace(self) -> str:
-        """The trace context that all calls of this run carry, or empty. Raises BadInput."""
+        """The traceparent attached to all RPCs, or an empty string. Raises BadInput."""
         traceparent = str(self._settings.get("traceparent") or "")
-        inherited = parse(traceparent)
-        if traceparent not in ("", NEW_TRACE) and not inherited:
+        parent_trace = parse(traceparent)
+        if traceparent not in ("", NEW_TRACE) and not parent_trace:
             raise BadInput(
-                f"{traceparent!r} is not a trace context",
+                f"invalid trace context {traceparent!r}",
                 'use the W3C format 00-TRACE-SPAN-01, or "new" to start a trace',
             )
         endpoint = str(self._settings.get("otlp_endpoint") or "")
-        trace = begin() if traceparent == NEW_TRACE and not endpoint else inherited
+        trace = begin() if traceparent == NEW_TRACE and not endpoint else parent_trace
         if endpoint:
-            trace = self._begin_span(endpoint, inherited)
-        if trace and not inherited:
+            trace = self._begin_span(endpoint, parent_trace)
+        if trace and not parent_trace:
             self.output.note(f"trace {trace.split('-')[1]}")
         return trace
 
     def _begin_span(self, endpoint: str, parent: str) -> str:
-        """Starts a span that covers the whole run. Raises BadInput."""
+        """Starts a span that covers the whole invocation. Raises BadInput."""
         try:
             settings = from_table(TelemetrySettings, {"endpoint": endpoint}, "--otlp-")
             self._telemetry = start(settings, SERVICE_NAME, {})
@@ -110,7 +110,7 @@ class Session:
             raise self.connection.late_write
 
     def close(self) -> None:
-        """Closes the connection, and sends the span of the run if --otlp-endpoint is given."""
+        """Closes the connection, and exports the invocation's span if --otlp-endpoint is set."""
         if "connection" in self.__dict__:
             self.connection.close()
         error = sys.exception()
@@ -121,33 +121,34 @@ class Session:
 
 
 class Verb(click.Command):
-    """A command that also accepts the global options after its name. Its function gets the session, and its options."""
+    """A command that also accepts the global options. Its callback receives the session and the option values."""
 
     def __init__(self, *args: Any, **attributes: Any) -> None:
         attributes.setdefault(
-            "epilog", "Options of every verb, durations and exit codes: souverixctl --help"
+            "epilog", "See `souverixctl --help` for global options, duration syntax and exit codes."
         )
         super().__init__(*args, **attributes)
-        flags = {flag for each in self.params for flag in each.opts}
-        if "--dry-run" in flags and "--reason" not in flags:  # Every write takes a reason.
+        flags = {flag for parameter in self.params for flag in parameter.opts}
+        if "--dry-run" in flags and "--reason" not in flags:  # Every write accepts --reason.
             metadata_reason_option(self)
         output_type = next((option.type for option in self.params if option.name == "output"), None)
         self._list_formats = output_type.choices if isinstance(output_type, click.Choice) else ()
         for parameter in self.params:
             completion.add_by_metavar(parameter)
-        shared = global_options(hidden=True)
+        shared_options = global_options(hidden=True)
         self.params = [
             *self.params,
-            *(option for option in shared if not (output_type and option.name == "output")),
+            *(option for option in shared_options if not (output_type and option.name == "output")),
         ]
 
     def invoke(self, ctx: click.Context) -> None:
-        """Runs the verb. Raises `BadInput` for a format that it does not have, and afterwards `WaitedTooLong` if a
-        write was not durable in time.
+        """Runs the command.
+
+        Raises `BadInput` for an unsupported output format, and `WaitedTooLong` if --wait-durable timed out.
         """
         format = get_global_settings(ctx).get("output")
         if format in LIST_FORMATS and format not in self._list_formats:
-            raise BadInput(f"{ctx.command_path} has no rows for -o {format}", "use -o json")
+            raise BadInput(f"{ctx.command_path} does not support -o {format}", "use -o json")
         with closing(Session(get_global_settings(ctx), ctx.command_path)) as session:
             self.run(session, ctx, "command-line")
             session.check_durability()
@@ -155,23 +156,23 @@ class Verb(click.Command):
     def run(
         self, session: Session, ctx: click.Context, client: Literal["command-line", "console"]
     ) -> None:
-        """Calls the verb's function. `client` is the source in the audit log. Raises `ClientError`."""
+        """Invokes the command's callback. `client` is recorded in the audit log. Raises `ClientError`."""
         verb: Any = self.callback
         try:
             with audit_reason(self._reason(ctx), client):
                 verb(session, **ctx.params)
-        except Refused as refused:
-            field = refused.metadata.get("field", "").rpartition(".")[2]
-            if refused.outcome_unknown:
+        except Refused as error:
+            field = error.metadata.get("field", "").rpartition(".")[2]
+            if error.outcome_unknown:
                 raise
             for option in self.params:
                 if field and str(option.name).rpartition("__")[2] == field:
-                    refused.next_step = f"correct {option.opts[0]}"
+                    error.next_step = f"correct the value of {option.opts[0]}"
             raise
 
     def _reason(self, ctx: click.Context) -> str:
-        """Returns the value of --reason, whether or not the verb puts it into a request, too."""
-        name = next((str(each.name) for each in self.params if "--reason" in each.opts), "")
+        """Returns the value of --reason, whether or not the request has a field for it."""
+        name = next((str(option.name) for option in self.params if "--reason" in option.opts), "")
         return str(ctx.params.get(name) or ctx.meta.get(REASON) or "")
 
 

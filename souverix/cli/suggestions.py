@@ -1,4 +1,4 @@
-"""Finds our spelling for a command line that was guessed, such as one from kubectl."""
+"""Suggests the `souverixctl` equivalent of an unknown command, such as a kubectl command."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import click
 
 from souverix.cli.kinds import KINDS
 
-#: Commands of other programs, with what does the same here. NAME stands for the name that was typed, and WORDS for
-#: all that follows the command.
+#: Maps commonly guessed commands to their equivalents. NAME is replaced with the given resource name, and WORDS with
+#: all remaining arguments.
 EQUIVALENTS = {
     "cordon": "set lifecycle NAME enter-maintenance --duration 4h --reason TEXT",
     "drain": "set lifecycle NAME enter-maintenance --duration 4h --reason TEXT",
@@ -33,13 +33,13 @@ EQUIVALENTS = {
     "help": "--help",
 }
 _VERBS = ("get", "describe", "create", "set", "edit", "delete", "label", "wait")
-#: Other words for them.
+#: Common synonyms for the verbs.
 _SYNONYMS = {
     "list": "get", "ls": "get", "watch": "get", "show": "describe", "add": "create", "start": "create",
     "update": "set", "patch": "set", "remove": "delete", "rm": "delete",
 }  # fmt: skip
 
-#: Actions on a kind whose command is not named after the kind, by verb and singular kind.
+#: Commands that do not follow the VERB KIND pattern, by (verb, singular kind).
 ACTIONS = {
     ("approve", "enrollment"): "pki approve",
     ("reject", "enrollment"): "pki reject",
@@ -59,15 +59,15 @@ _NO_ROLLOUT_WRITES = (
     " such as --wave 10%. `rollout abort` stops a rollout, and `create job` runs a command in waves."
 )
 
-#: Options of kubectl, with what does the same here.
+#: Hints for kubectl options.
 _OPTIONS = {
-    **dict.fromkeys(("-A", "--all-namespaces"), "Without --domain, a list covers all domains."),
+    **dict.fromkeys(("-A", "--all-namespaces"), "All domains are listed by default."),
     **dict.fromkeys(("-n", "--namespace"), "Use --domain DOMAIN to list one domain."),
 }
 
 
 def hint_for(error: click.ClickException) -> str:
-    """Returns a sentence that names our spelling of a refused option or of several names, or "" if there is none."""
+    """Returns a hint for an unknown option or extra argument, or an empty string if there is none."""
     if isinstance(error, click.NoSuchOption):
         if error.option_name == "--target-version":  # The field's name in files and in the API.
             return "Use --version NAME=VERSION."
@@ -77,28 +77,28 @@ def hint_for(error: click.ClickException) -> str:
         return ""
     match context.command_path.split()[1:]:
         case ["get", "node" | "nodes"]:
-            return "Give one name, or use: souverixctl get nodes --filter 'id = A OR id = B'"
+            return "Specify one name, or use: souverixctl get nodes --filter 'id = A OR id = B'"
         case ["get", "vulnerability" | "vulnerabilities"]:
-            return "Give --node or --artifact. For one vulnerability, use: souverixctl get affected-nodes ID"
+            return "Specify --node or --artifact. For one vulnerability, use: souverixctl get affected-nodes ID"
         case ["create", "advisory" | "advisories"]:
             return "Import one file at a time."
         case ["get", _] if context.params.get("name"):
-            return "Give one name, or none to list all."
+            return "Specify one name, or omit it to list all."
     return ""
 
 
 def _may_list_domains(context: click.Context | None) -> bool:
-    """Tells whether the command is a list with --domain, or has not been named yet."""
+    """Returns whether the command is a list command with --domain, or has not been parsed yet."""
     if context is None or context.parent is None:
         return True
-    has_domain = any("--domain" in each.opts for each in context.command.params)
+    has_domain = any("--domain" in parameter.opts for parameter in context.command.params)
     return has_domain and context.parent.info_name == "get"
 
 
 def suggest(context: click.Context, rest: Sequence[str]) -> str:
-    """Returns a sentence that names our spelling of an unknown command, or "" if there is none.
+    """Returns a suggestion for an unknown command, or an empty string if there is none.
 
-    `context` is that of the group which does not know the first word of `rest`.
+    `context` belongs to the group that failed to resolve `rest[0]`.
     """
     arguments = [*context.command_path.split()[1:], *rest]
     words = list(takewhile(lambda word: not word.startswith("-"), arguments))
@@ -106,33 +106,33 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
         length = len(guess.split())
         if words[:length] == guess.split():
             name = words[-1] if len(words) > length else "NODE"
-            typed = shlex.join(arguments[length:]) or "--help"
-            return f"Use: souverixctl {spelling.replace('NAME', name).replace('WORDS', typed)}"
+            remaining_arguments = shlex.join(arguments[length:]) or "--help"
+            return f"Use: souverixctl {spelling.replace('NAME', name).replace('WORDS', remaining_arguments)}"
     first, second = [*words, ""][:2]
     if first in ("create", "set", "edit", "delete") and second in KINDS["rollout"]:
         return _NO_ROLLOUT_WRITES
-    # A suggestion keeps the options: without --dry-run or --domain, it would do something else.
+    # Keep the options, because dropping --dry-run or --domain would change the command's effect.
     tail = arguments[len(words[:2]) :]
     kind, _, name = second.partition("/")
     if name and first in _verbs_for(context, kind):
-        return _use(first, KINDS[kind][0], name, *tail)
-    # "list nodes", "rollout list" and "nodes", in this order.
+        return _format_suggestion(first, KINDS[kind][0], name, *tail)
+    # Handles the forms "list nodes", "rollout list" and "nodes", in that order.
     for verb, kind in ((first, second), (second or "get", first)):
         if (spelling := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
             kind = KINDS[kind][-1] if spelling == "get" and not words[2:] else kind
-            return _use(spelling, kind, *tail, *(["-w"] if verb == "watch" else []))
+            return _format_suggestion(spelling, kind, *tail, *(["-w"] if verb == "watch" else []))
         singular = KINDS.get(kind, [kind])[0]
         if action := ACTIONS.get((verb, singular)):
-            return _use(*action.split(), *tail)
-        if _command(context, singular, verb):  # "pause rollout"
-            return _use(singular, verb, *tail)
+            return _format_suggestion(*action.split(), *tail)
+        if _find_command(context, singular, verb):  # "pause rollout"
+            return _format_suggestion(singular, verb, *tail)
     for kind in (first, second):
         if commands := _commands_for(context, kind):
             return f"Commands for this kind: {', '.join(commands)}."
     return ""
 
 
-def _use(*words: str) -> str:
+def _format_suggestion(*words: str) -> str:
     return f"Use: souverixctl {shlex.join(words)}"
 
 
@@ -140,23 +140,23 @@ def _commands_for(context: click.Context, kind: str) -> list[str]:
     """Returns the commands that apply to a kind."""
     singular = KINDS.get(kind, [kind])[0]
     commands = [f"{verb} {kind}" for verb in _verbs_for(context, kind)]
-    commands += [action for (_, each), action in ACTIONS.items() if each == singular]
-    if commands and (group := _group(context, singular)):
+    commands += [action for (_, action_kind), action in ACTIONS.items() if action_kind == singular]
+    if commands and (group := _load_group(context, singular)):
         commands += [f"{singular} {name}" for name in group.list_commands(context)]
     return list(dict.fromkeys(commands))
 
 
 def _verbs_for(context: click.Context, kind: str) -> list[str]:
-    """Returns the verbs that a kind has."""
-    return [verb for verb in _VERBS if kind in KINDS and _command(context, verb, kind)]
+    """Returns the verbs that support a kind."""
+    return [verb for verb in _VERBS if kind in KINDS and _find_command(context, verb, kind)]
 
 
-def _command(context: click.Context, group_name: str, name: str) -> click.Command | None:
-    group = _group(context, group_name)
+def _find_command(context: click.Context, group_name: str, name: str) -> click.Command | None:
+    group = _load_group(context, group_name)
     return group.get_command(context, name) if group else None
 
 
-def _group(context: click.Context, name: str) -> click.Group | None:
+def _load_group(context: click.Context, name: str) -> click.Group | None:
     """Loads a top-level group. Returns None if there is no such group."""
     program: Any = context.find_root().command
     command = program.commands[name].load() if name in program.commands else None

@@ -1,6 +1,6 @@
-"""The verbs that all kinds of resources share, as `VERB KIND [NAME]`.
+"""The verbs shared by all resource kinds, used as `VERB KIND [NAME]`.
 
-The module of a kind adds its commands to the verbs. It is loaded when the kind is named.
+Each kind's module registers its commands with these verbs, and is imported only when the kind is used.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ MIN_SIMILARITY = 0.75
 
 
 class ResourceVerb(Verbs):
-    """A verb, with a command for each kind of resource that it applies to."""
+    """A verb with one subcommand per supported resource kind."""
 
     def __init__(self, name: str, **attributes: Any) -> None:
         super().__init__(name, subcommand_metavar="KIND [NAME]", options_metavar="", **attributes)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Returns the command for a kind, in singular or plural. Loads its modules until one has added it."""
+        """Returns the command for a singular or plural kind name, importing the kind's modules as needed."""
         forms = KINDS.get(cmd_name)
         for module in MODULES["/".join(forms)].split() if forms else ():
             import_module(f"souverix.cli.commands.{module}")
@@ -38,10 +38,10 @@ class ResourceVerb(Verbs):
         """Raises `click.UsageError` for a kind that does not exist, or that the verb does not apply to."""
         if word in KINDS:
             ctx.fail(f"`{self.name}` does not apply to {word!r}. {suggestion}")
-        similar = get_close_matches(word, KINDS, cutoff=MIN_SIMILARITY)
-        applicable = [kind for kind in similar if self.get_command(ctx, kind)]
-        if not suggestion and applicable:
-            suggestion = f"Did you mean {applicable[0]!r}?"
+        similar_kinds = get_close_matches(word, KINDS, cutoff=MIN_SIMILARITY)
+        supported_kinds = [kind for kind in similar_kinds if self.get_command(ctx, kind)]
+        if not suggestion and supported_kinds:
+            suggestion = f"Did you mean {supported_kinds[0]!r}?"
         suggestion = suggestion or f"`{ctx.command_path} --help` lists the kinds."
         ctx.fail(f"No such kind {word!r}. {suggestion}")
 
@@ -58,17 +58,16 @@ class ResourceVerb(Verbs):
 
 get = ResourceVerb(
     "get",
-    help="List resources, or show one in a line.\n\n"
-    "A kind may be singular or plural. A controller answers from the events that it has received, and lists show how"
-    " old this state is. With -w, changes follow; a watch continues if its stream breaks or another replica takes"
-    " over.\n\n"
-    "\b\nsouverixctl get nodes --domain region-a\nsouverixctl get node a1-gw-1 -o yaml\n"
-    "souverixctl get attention -w",
+    help="Display one or many resources.\n\nKIND may be singular or plural. Results reflect the "
+    "events that the controller has received so far, and lists show the age of the data. Use -w "
+    "to watch for changes; a watch resumes automatically after a disconnect or "
+    "failover.\n\n\b\nsouverixctl get nodes --domain region-a\nsouverixctl get node a1-gw-1 -o "
+    "yaml\nsouverixctl get attention -w",
 )
 describe = ResourceVerb(
     "describe",
-    help="Show one resource in detail.\n\nThe text is for people. For programs, use -o json.\n\n"
-    "\b\nsouverixctl describe node a1-gw-1",
+    help="Show details of a resource.\n\nThe output is human-readable. In scripts, use -o "
+    "json.\n\n\b\nsouverixctl describe node a1-gw-1",
 )
 create = ResourceVerb(
     "create",
@@ -78,18 +77,17 @@ create = ResourceVerb(
 )
 set_ = ResourceVerb(
     "set",
-    help="Change fields of a resource.\n\n"
-    "\b\nsouverixctl set desired-state a1-gw-1 --version sip=2.1.0\n"
-    "souverixctl set policy global/base --config sip:log.level=info",
+    help="Update fields of a resource.\n\n\b\nsouverixctl set desired-state a1-gw-1 --version "
+    "sip=2.1.0\nsouverixctl set policy global/base --config sip:log.level=info",
 )
 edit = ResourceVerb(
     "edit",
-    help="Change a resource in your editor.\n\n\b\nsouverixctl edit policy global/base",
+    help="Edit a resource in your editor.\n\n\b\nsouverixctl edit policy global/base",
 )
 delete = ResourceVerb(
     "delete",
-    help="Delete a resource.\n\nIds of nodes and domains cannot be used again.\n\n"
-    '\b\nsouverixctl delete node a1-gw-1 --reason "scrapped"',
+    help="Delete a resource.\n\nNode and domain IDs cannot be reused.\n\n\b\nsouverixctl delete node "
+    'a1-gw-1 --reason "scrapped"',
 )
 label = ResourceVerb(
     "label",

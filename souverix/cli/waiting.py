@@ -1,4 +1,4 @@
-"""The verb `wait`. Only a current answer meets a condition: what is unknown or only last known does not."""
+"""The `wait` verb. Only up-to-date state can meet a condition; unknown or stale state never does."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from souverix.cli import options, verbs
 from souverix.cli.global_options import get_global_settings
-from souverix.cli.output.times import seconds_of
+from souverix.cli.output.times import duration_seconds
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import Client, Context, StatusCode
@@ -24,40 +24,57 @@ from souverix.settings.options import option
 POLL_INTERVAL_S = 0.5
 #: The condition that a resource does not exist.
 DELETE = "delete"
-#: Codes with which the state of the resource is unknown, so that the wait goes on.
-_UNKNOWN = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.RESOURCE_EXHAUSTED)
+#: Status codes that leave the resource's state unknown, so the wait continues.
+_TRANSIENT_CODES = (
+    StatusCode.UNAVAILABLE,
+    StatusCode.DEADLINE_EXCEEDED,
+    StatusCode.RESOURCE_EXHAUSTED,
+)
 
-#: Takes a client, a full name and conditions. Returns why they are not met, or "" if they are. Raises `Refused`.
-Check = Callable[[Client, str, Sequence[str]], str]
+#: A function of (client, full name, conditions) that explains why the conditions are not met, or returns an empty
+#: string if they are. Raises `Refused`.
+ConditionCheck = Callable[[Client, str, Sequence[str]], str]
 
 
 def check_fields(kind: Resource, client: Client, name: str, conditions: Sequence[str]) -> str:
-    """With a `kind`, the `Check` that compares fields. Raises `BadInput` and `Refused`."""
+    """Compares the resource's fields with `conditions`. With `kind` bound, this is the default `ConditionCheck`.
+
+    Raises `BadInput` and `Refused`.
+    """
     comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
     resource = kind.resource_in(client.call(kind.get_request(name)))
-    return ", ".join(filter(None, (each.mismatch(resource) for each in comparisons)))
+    return ", ".join(filter(None, (comparison.mismatch(resource) for comparison in comparisons)))
 
 
 def add_wait(
     kind: Resource,
     example: str,
-    check: Check | None = None,
+    check: ConditionCheck | None = None,
     syntax: str = "",
     *,
     current: bool = True,
 ) -> None:
-    """Adds `wait KIND NAME --for CONDITION`. `check` and its `syntax` replace the comparison of fields. Unless
-    `current` is set, `check` also gets answers that may be old, and decides whether they count.
+    """Adds `wait KIND NAME --for CONDITION`.
+
+    Args:
+        kind: The resource kind.
+        example: An example condition for the help text.
+        check: A custom check to use instead of `check_fields`.
+        syntax: Help text for the conditions that `check` accepts.
+        current: Whether to reject stale reads. If false, `check` must handle stale data itself.
     """
 
     def run(session: Session, name: str, conditions: Sequence[str], wait_timeout: Duration) -> None:
         if DELETE in conditions and len(conditions) > 1:
-            raise BadInput("--for delete cannot be combined with another condition", "remove one")
-        typed = get_global_settings(click.get_current_context()).maps[0]
-        if "timeout" in typed and not options.is_given("wait_timeout"):
-            limit = format_duration(seconds_of(wait_timeout))
+            raise BadInput(
+                "--for delete cannot be combined with another condition",
+                "remove the other conditions",
+            )
+        command_line = get_global_settings(click.get_current_context()).maps[0]
+        if "timeout" in command_line and not options.is_given("wait_timeout"):
+            limit = format_duration(duration_seconds(wait_timeout))
             session.output.warn(
-                f"--timeout limits each call; --wait-timeout limits the wait ({limit})"
+                f"--timeout applies to each request; use --wait-timeout to limit the wait (currently {limit})"
             )
         subject = f"{kind.noun} {options.short_name(name)}"
         _wait(
@@ -67,29 +84,29 @@ def add_wait(
             name,
             subject,
             conditions,
-            seconds_of(wait_timeout),
+            duration_seconds(wait_timeout),
         )
         if session.output.is_table:
-            met = (
+            result = (
                 "does not exist at this controller"
                 if DELETE in conditions
                 else f"meets {', '.join(conditions)}"
             )
-            session.output.line(f"{subject} {met}")
+            session.output.line(f"{subject} {result}")
         else:
             session.output.document({"name": name, "conditions": list(conditions)})
 
     help = (
-        f"Wait until {kind.with_article} meets a condition.\n\n"
-        "Only a current answer counts: while its controller is out of reach, the state is unknown and the wait goes"
-        " on. Exit code 7: the time is over."
+        f"Wait until {kind.with_article} meets a condition.\n\nStale data never meets a condition, so "
+        "the wait continues while the resource's controller is unreachable. Exits with code 7 on "
+        "timeout."
     )
-    syntax = (
-        syntax or "FIELD=VALUE or FIELD!=VALUE, with a field of -o yaml such as spec.labels.site"
+    syntax = syntax or (
+        "FIELD=VALUE or FIELD!=VALUE, where FIELD is a path in the -o yaml output, such as spec.labels.site"
     )
     condition = option(
         "--for CONDITION",
-        f"{syntax}; or `delete`. Repeatable; all must hold.",
+        f"{syntax}; or `delete`. Repeatable; all conditions must be met.",
         "conditions",
         multiple=True,
         required=True,
@@ -101,52 +118,50 @@ def add_wait(
 def _wait(
     session: Session,
     context: Context,
-    check: Check,
+    check: ConditionCheck,
     name: str,
     subject: str,
     conditions: Sequence[str],
     timeout_s: float,
 ) -> None:
-    """Returns when the conditions are met. Raises `WaitedTooLong`, `BadInput` and `Refused`."""
+    """Polls until the conditions are met. Raises `WaitedTooLong`, `BadInput` and `Refused`."""
     deadline_s = time.monotonic() + timeout_s
     for_deletion = DELETE in conditions
-    reported = ""
+    reported_state = ""
     with Client(context) as client:
         while True:
             try:
-                unmet = check(client, name, () if for_deletion else conditions)
-                unmet = unmet or ("it exists" if for_deletion else "")
-            except Refused as refused:
-                if refused.code is StatusCode.NOT_FOUND:
-                    unmet = "" if for_deletion else "the controller does not know it"
-                elif refused.code in _UNKNOWN:
-                    unmet = f"its state is unknown: {refused.message}"
+                mismatch = check(client, name, () if for_deletion else conditions)
+                mismatch = mismatch or ("it still exists" if for_deletion else "")
+            except Refused as error:
+                if error.code is StatusCode.NOT_FOUND:
+                    mismatch = "" if for_deletion else "not found"
+                elif error.code in _TRANSIENT_CODES:
+                    mismatch = f"its state is unknown: {error.message}"
                 else:
                     raise
-            if not unmet:
+            if not mismatch:
                 return
             if (remaining_s := deadline_s - time.monotonic()) <= 0:
                 raise WaitedTooLong(
-                    f"stopped waiting for {subject} after {format_duration(timeout_s)}: {unmet}",
-                    "repeat it with a longer --wait-timeout",
+                    f"timed out waiting for {subject} after {format_duration(timeout_s)}: {mismatch}",
+                    "retry with a longer --wait-timeout",
                 )
-            # What follows the colon can contain an age, which changes every time.
-            if (state := unmet.partition(":")[0]) != reported:
-                session.output.note(f"waiting for {subject}: {unmet}")
-                reported = state
+            # Ignore the text after the colon, which may contain an age that changes on every poll.
+            if (state := mismatch.partition(":")[0]) != reported_state:
+                session.output.note(f"waiting for {subject}: {mismatch}")
+                reported_state = state
             time.sleep(min(POLL_INTERVAL_S, remaining_s))
 
 
 class _Comparison:
-    """FIELD=VALUE or FIELD!=VALUE. Raises `BadInput` if the message has no such field, or its enum no such value."""
+    """A FIELD=VALUE or FIELD!=VALUE condition. Raises `BadInput` for an unknown field or enum value."""
 
     def __init__(self, descriptor: Any, text: str) -> None:
         left, equals, self._value = (part.strip() for part in text.partition("="))
         self._negated, self._path = left.endswith("!"), left.removesuffix("!").strip()
         if not equals:
-            raise BadInput(
-                f"{text!r} is not a condition", "write FIELD=VALUE, FIELD!=VALUE or delete"
-            )
+            raise BadInput(f"invalid condition {text!r}", "use FIELD=VALUE, FIELD!=VALUE or delete")
         self._fields: list[Any] = []
         self._map_key: str | None = None
         rest = self._path
@@ -157,7 +172,7 @@ class _Comparison:
             )
             if field is None:
                 raise BadInput(
-                    f"{self._path} is not a field with a single value",
+                    f"{self._path} is not a scalar field",
                     f"{descriptor.name} has these fields: {', '.join(descriptor.fields_by_name)}",
                 )
             self._fields.append(field)
@@ -167,28 +182,36 @@ class _Comparison:
                 return
             if field.is_repeated or (descriptor is None and rest):
                 raise BadInput(
-                    f"{self._path} is not a field with a single value", "name another field"
+                    f"{self._path} is not a scalar field",
+                    "use a string, number, boolean or enum field",
                 )
         if field.enum_type is not None or field.type == field.TYPE_BOOL:
             self._value = self._choice(field.enum_type)
 
     def _choice(self, enum: Any) -> str:
-        """Returns the value as `mismatch` writes it. `enum` is None for a flag."""
+        """Validates the expected value and returns its canonical spelling. `enum` is None for a boolean field."""
         choices = {"true": "true", "false": "false"}
         if enum is not None:
-            names = {each.name: enum_name(enum, each.number) for each in enum.values if each.number}
+            names = {
+                value.name: enum_name(enum, value.number) for value in enum.values if value.number
+            }
             choices = {
                 options.to_kebab_case(form): short
                 for full, short in names.items()
                 for form in (full, short)
             }
         if options.to_kebab_case(self._value) not in choices:
-            known = ", ".join(dict.fromkeys(choices.values()))
-            raise BadInput(f"{self._path} is never {self._value!r}", f"use one of {known}")
+            valid_values = ", ".join(dict.fromkeys(choices.values()))
+            raise BadInput(
+                f"invalid value {self._value!r} for {self._path}", f"use one of {valid_values}"
+            )
         return choices[options.to_kebab_case(self._value)]
 
     def mismatch(self, resource: Any) -> str:
-        """Returns what the field is instead, or "" if it is as wanted. A field without a value matches neither way."""
+        """Describes the actual value, or returns an empty string if the condition is met.
+
+        An unset field satisfies neither = nor !=.
+        """
         value = resource
         for field in self._fields:
             if field.has_presence and not value.HasField(field.name):

@@ -1,8 +1,8 @@
-"""Names of aspects that no message of the contract declares."""
+"""Aspect names that are not declared in the API schema."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: Aspects of events that the controller itself cannot read, because a later release wrote them.
+#: Placeholder aspects for events that the controller cannot decode because a newer release wrote them.
 UNKNOWN_ASPECTS: Final = ("unknown_control", "unknown_state", "unknown_telemetry")

@@ -1,7 +1,7 @@
-"""The client for programs without an event loop.
+"""The synchronous client.
 
-It runs the coroutines of `AsyncClient`. Over blocking channels, a coroutine never waits for an event loop, so it runs
-to its end in one step.
+It drives the coroutines of `AsyncClient` over blocking channels. The coroutines then never suspend, so they run to
+completion without an event loop.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ _LOG = logging.getLogger("souverix.client")
 
 
 class _BlockingCalls(AsyncClient):
-    """The same calls over blocking channels."""
+    """An `AsyncClient` that uses blocking channels."""
 
     _is_blocking = True
     _sleep = staticmethod(time.sleep)
 
     async def _begins(self, call: Any, limit_s: float) -> bool:
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         timer = threading.Timer(limit_s, call.cancel)
         timer.start()
         try:
             call.initial_metadata()
         finally:
             timer.cancel()
-        return time.monotonic() - began_s < limit_s
+        return time.monotonic() - start_s < limit_s
 
 
 class Client:
-    """Does the same as `AsyncClient`, for programs without an event loop."""
+    """The synchronous equivalent of `AsyncClient`."""
 
     def __init__(
         self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
     ) -> None:
         self._calls = _BlockingCalls(context, note)
-        #: Where the client connects, and as whom.
+        #: The server addresses and credentials.
         self.context = self._calls.context
 
     def __enter__(self) -> Self:
@@ -95,7 +95,7 @@ class Client:
 
 
 class Command:
-    """Does the same as `AsyncCommand`, for programs without an event loop."""
+    """The synchronous equivalent of `AsyncCommand`."""
 
     def __init__(self, command: AsyncCommand) -> None:
         self._command = command

@@ -1,4 +1,4 @@
-"""The client for programs with an event loop. `souverix.client.blocking` runs the same coroutines without one."""
+"""The asyncio client. `souverix.client.blocking` runs the same coroutines synchronously."""
 
 from __future__ import annotations
 
@@ -32,24 +32,24 @@ Reply = TypeVar("Reply", covariant=True)
 
 INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 0.5
-# The longest pause that a controller can request.
+# Upper limit for a retry delay requested by a controller.
 MAX_RETRY_AFTER_S = 5.0
-# Consecutive streams without a reply, before a watch fails. Each one already tries every address several times.
+# A watch fails after this many consecutive streams without a reply. Each stream already retries every address.
 MAX_EMPTY_STREAMS = 5
 # The largest page that a controller returns.
 MAX_PAGE_SIZE = 1000
-# Lists that each page of a reply has in full.
+# Repeated fields that every page contains in full, and that must not be concatenated.
 _ON_EACH_PAGE = {"souverix.v1.FindVulnerableNodesResponse.vulnerabilities"}
-# The first page has as many entries as this number divided by the seconds that the handshake took.
+# The first page size is this number divided by the handshake duration in seconds.
 FIRST_PAGE_SIZE_S = 250
-# Pages are sized to take about this many seconds and a handshake's time, because a cut loses a whole page.
+# Target time per page, in addition to the handshake duration. Kept short because a disconnect loses the whole page.
 PAGE_S = 5.0
-# The largest piece of a payload.
+# Maximum payload chunk size.
 MAX_PIECE_BYTES = 512 * 1024
-# Time limit for a reply that has begun to arrive. It only ends a call whose controller has said that it is stale, and
-# then hangs. A dead link is noticed by pings.
+# Timeout for a reply whose headers have arrived. It matters only if a controller sends its staleness header and then
+# hangs, because keepalive pings detect a dead link.
 MAX_REPLY_S = 3600.0
-# On a slow link, calls are repeated for this many handshakes longer: its outages are longer, too.
+# The retry period is extended by this many handshake durations, because slow links also have longer outages.
 RETRY_FOR_HANDSHAKES = 10
 
 _RESUMABLE_CODES = {
@@ -58,16 +58,16 @@ _RESUMABLE_CODES = {
     StatusCode.DEADLINE_EXCEEDED,
 }
 _WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", "Upload")
-# Why an answer may be old, by the cause that the controller names.
+# Explanations for the staleness causes that a controller reports.
 _STALE_CAUSES = {
-    "log": "the replica cannot reach its log",
-    "schedule": "a link awaits its next sync",
+    "log": "the replica cannot reach its event log",
+    "schedule": "a link is waiting for its next scheduled sync",
 }
 _LOG = logging.getLogger("souverix.client")
 
 
 class Unary(Protocol[Reply]):
-    """A request with one reply. The generated stubs name the type of the reply."""
+    """A request with a single reply. The generated stubs declare the reply type."""
 
     @property
     def __reply__(self) -> Reply: ...
@@ -81,11 +81,14 @@ class Streaming(Protocol[Reply]):
 
 
 class AsyncClient:
-    """Calls a controller at the first of its addresses that answers.
+    """A controller API client with automatic retries and failover between addresses.
 
-    `note` is called with messages for the user, for example when another address is tried. They are logged by default.
-    Without a context, `Context.load` reads it from the environment and the file. Use the client as a context manager,
-    or close it.
+    Use it as an async context manager, or call `close`.
+
+    Args:
+        context: The server addresses and credentials. Defaults to `Context.load()`.
+        note: Receives messages for the user, such as a notice that another address is being tried. By default, the
+            messages are logged.
     """
 
     _is_blocking = False
@@ -94,7 +97,7 @@ class AsyncClient:
     def __init__(
         self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
     ) -> None:
-        #: Where the client connects, and as whom.
+        #: The server addresses and credentials.
         self.context = Context.load() if context is None else context
         self._connections = Connections(self.context, self._is_blocking)
         self._stale_addresses: set[str] = set()
@@ -117,17 +120,17 @@ class AsyncClient:
 
     @property
     def handshake_s(self) -> float:
-        """How long connecting took, in seconds, which tells how slow the link may be. 0 before the first call."""
+        """The connection setup time in seconds, used to estimate link speed. Zero before the first RPC."""
         return self._connections.handshake_s
 
     async def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """Sends a request and returns the reply. Raises Refused.
 
-        If an address does not answer or is not the leader, the next one is tried. A write without a request id gets
-        one, so that it is carried out at most once. If the method takes a stream of requests, give a function that
-        returns them. It is called for each address that is tried, and there is no time limit.
+        If an address is unreachable or is not the leader, the next one is tried. A write without a request ID is
+        assigned one, so that it is applied at most once. For a client-streaming RPC, pass a function that returns the
+        requests. The function is called for each attempt, and no timeout applies.
         """
-        replies: list[T] = [each async for each in self._replies(request, None, is_unary=True)]
+        replies: list[T] = [reply async for reply in self._replies(request, None, is_unary=True)]
         return replies[0]
 
     def stream(
@@ -135,9 +138,9 @@ class AsyncClient:
         request: Streaming[T] | Callable[[], Iterator[Streaming[T]] | AsyncIterable[Streaming[T]]],
         limit_s: float | None = None,
     ) -> AsyncGenerator[T, None]:
-        """Yields the replies to a request as they arrive, for at most `limit_s`. Raises Refused.
+        """Yields the replies of a streaming RPC for at most `limit_s` seconds. Raises Refused.
 
-        Other addresses are tried until the first reply. If the stream breaks later, Refused is raised.
+        The client fails over to other addresses only until the first reply arrives.
         """
         return self._replies(request, limit_s)
 
@@ -147,11 +150,11 @@ class AsyncClient:
         limit_s: float | None = None,
         opened: Callable[[], object] = lambda: None,
     ) -> AsyncGenerator[T, None]:
-        """Yields the replies of a watch for at most `limit_s`, across reconnects. Raises Refused.
+        """Yields watch replies for at most `limit_s` seconds, reconnecting as needed. Raises Refused.
 
-        A new stream continues after the last resume token. Without a token, or if the controller no longer knows its
-        position, it starts again with the present state, and then reports the items that have disappeared as
-        `deleted`. `opened` is called before each stream.
+        After a reconnect, the watch continues from the last resume token. If there is no token or it has expired, the
+        watch relists the current state and reports items that have disappeared as `deleted`. `opened` is called before
+        each stream is opened.
         """
         sent = _copy(request)
         deadline_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
@@ -179,21 +182,21 @@ class AsyncClient:
                 failures += 1
                 resume_token = _resume_token(sent)
                 if refused.code is StatusCode.OUT_OF_RANGE and resume_token:
-                    sent.resume_token = resume_token = (
-                        ""  # The controller no longer knows this position.
-                    )
+                    sent.resume_token = resume_token = ""  # The resume token has expired.
                 elif refused.code not in _RESUMABLE_CODES or failures >= MAX_EMPTY_STREAMS:
                     raise
-                then = "continuing" if resume_token else "starting again; changes may be missing"
+                then = "continuing" if resume_token else "restarting and may have missed changes"
                 self._note(f"{refused.address}: {refused.message}; the watch is {then}")
             await awaited(self._sleep(INITIAL_BACKOFF_S))
 
     async def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
-        """Fetches the pages of a list, up to `limit` entries (0: all), and returns them as one reply. Raises Refused.
+        """Fetches up to `limit` entries (0 for all) of a paginated list, and merges the pages into one reply.
 
-        The next page token is that of the last page; it is set if the list continues. All other fields are those of
-        the last page that has them.
-        Raises `ClientError` if the controller repeats a page token.
+        `next_page_token` is set if more entries remain. Other singular fields come from the last page that sets them.
+
+        Raises:
+            Refused: If an RPC fails.
+            ClientError: If the controller repeats a page token.
         """
         sent = _copy(request)
         merged: Any = None
@@ -206,12 +209,12 @@ class AsyncClient:
 
         while merged is None or (merged.next_page_token and (not limit or count < limit)):
             began_s = time.monotonic()
-            (page,) = [each async for each in self._replies(sent, None, is_unary=True, fit=fit)]
+            (page,) = [reply async for reply in self._replies(sent, None, is_unary=True, fit=fit)]
             took_s = max(time.monotonic() - began_s, 0.001)
             size = int(size * min(max((PAGE_S + self.handshake_s) / took_s, 0.5), 2)) + 1
             if page.next_page_token and page.next_page_token == sent.page_token:
                 raise ClientError(
-                    "the controller returned the same page token twice: the list is incomplete"
+                    "failed to fetch the complete list: the controller returned the same page token twice"
                 )
             sent.page_token = page.next_page_token
             if merged is None:
@@ -221,7 +224,7 @@ class AsyncClient:
             items = next(field.name for field in page.DESCRIPTOR.fields if field.is_repeated)
             count = len(getattr(merged, items))
         if merged.next_page_token:
-            self._note(f"the list is longer than {count}; `limit` 0 shows all")
+            self._note(f"showing only the first {count} results; set `limit` to 0 to show all")
         found: T = merged
         return found
 
@@ -237,9 +240,9 @@ class AsyncClient:
         is_unary: bool = False,
         fit: Callable[[Any, float], None] = lambda request, handshake_s: None,
     ) -> AsyncGenerator[Any, None]:
-        """Sends a request, or a stream of them, to one listener after the other until one replies. Raises Refused.
+        """Sends a request or request stream with retries and failover, and yields the replies. Raises Refused.
 
-        `fit` adapts the request to the link, given the time of its handshake.
+        `fit` is called with the handshake duration before each attempt, to adapt the request to the link speed.
         """
         sample: Message = request
         if callable(request):
@@ -282,11 +285,11 @@ class AsyncClient:
                 left = (connection.route, refused.reason or refused.code.name)
                 hint = refused.metadata.get("leader_address", "")
                 has_other = self._connections.leave(connection, hint)
-                # A write that timed out is repeated once. The controller answers the repeat with the first outcome.
+                # Retry a timed-out write once. If it was applied, the controller returns the original result.
                 if is_late and (timed_out or not request_id):
                     break
                 timed_out |= is_late
-            # The time for retries begins with the first failure, unless that was a long wait for nothing.
+            # The retry period starts at the first failure. Time spent in a connection timeout counts towards it.
             is_silent = unreachable is not None and unreachable.timed_out
             failed_s = min(failed_s, began_s if is_silent else time.monotonic())
             if not has_other:
@@ -297,14 +300,14 @@ class AsyncClient:
             advice = await self._connections.advice(unreachable, time.monotonic() - began_s)
             refused.next_step = advice or refused.next_step
         # A rejected retry proves nothing about an earlier attempt: permissions and load are checked before the request
-        # id, and a new leader does not know which writes its predecessor forwarded.
+        # ID, and a new leader does not know which writes its predecessor forwarded.
         refused.outcome_unknown = ambiguous is not None
         if ambiguous is not None:
             refused = ambiguous if refused.is_retryable_elsewhere else refused
-            refused.next_step += "; it is unknown whether the write was carried out: " + (
-                f"repeat it with `request_id` {request_id}, which carries it out at most once"
+            refused.next_step += "; the write may or may not have been applied: " + (
+                f"retry with `request_id` {request_id} to apply it at most once"
                 if request_id
-                else "check the current state before you repeat it"
+                else "check the current state before retrying"
             )
         raise refused
 
@@ -317,21 +320,21 @@ class AsyncClient:
         end_s: float,
         is_unary: bool,
     ) -> AsyncGenerator[Any, None]:
-        """Yields the replies of one call of the method that takes messages like `sample`. Raises Refused."""
+        """Makes one RPC attempt and yields its replies. The type of `sample` selects the method. Raises Refused."""
         address, handshake_s = connection.route.address, connection.handshake_s
         method, reply_type = _method_of(sample.DESCRIPTOR)
         limit_s = None if end_s == math.inf else end_s - time.monotonic()
         begins_within_s = None
         if is_unary and not callable(request):
-            # A write's reply is about as large as its request. It has a deadline, by which the controller limits its
-            # wait for durability. A read's reply has any size, so only its beginning has a limit.
+            # A write's reply is about as large as its request, so the whole RPC gets a deadline, which also limits the
+            # controller's wait for durability. A read's reply can be any size, so the timeout covers only its headers.
             limit_s = self.context.timeout_s + transit_s(handshake_s, 2 * request.ByteSize())
             if not hasattr(request, "request_id"):
                 begins_within_s, limit_s = limit_s, max(limit_s, MAX_REPLY_S)
         if getattr(request, "chunk_bytes", None) == 0:
             request = _copy(request)
             request.chunk_bytes = chunk_bytes(handshake_s, MAX_PIECE_BYTES)
-        # On the wire, a single message is a stream of one, so that all methods can be called in the same way.
+        # On the wire, a single message is a stream of length one, so all methods can be called in the same way.
         kind = "stream_stream" if callable(request) else "unary_stream"
         start = getattr(connection.channel, kind)(
             method, type(sample).SerializeToString, reply_type.FromString

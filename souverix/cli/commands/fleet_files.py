@@ -38,7 +38,7 @@ from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, yes_opt
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import as_document, styled
-from souverix.cli.results import scoped_id, warn_of_writes
+from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import ClientError, Refused
 from souverix.client.rollouts import not_updated_in
@@ -156,7 +156,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
             except ClientError as failure:
                 failures.append((change, failure))
     output.note(f"{counted(len(receipts), 'change')} applied")
-    warn_of_writes(session, receipts)
+    warn_about_writes(session, receipts)
     for subject, blockers in deferred_prunes.items():
         output.warn(f"{subject}: {_format_deferred_prune(blockers)}; run `apply` again afterwards")
     for change, error in failures:

@@ -1,1 +1,1 @@
-"""How results are printed: tables, descriptions, JSON and YAML."""
+"""Output formatting: tables, descriptions, JSON and YAML."""

@@ -1,6 +1,6 @@
-"""Formats any message as indented lines, for `describe`.
+"""Formats any protobuf message as indented lines for `describe`.
 
-It uses the message's descriptor, so that new fields appear without a change here.
+Formatting is driven by the message descriptor, so new fields appear automatically.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import escape_unprintable
-from souverix.cli.output.times import format_time_with_age, seconds_of
+from souverix.cli.output.times import duration_seconds, format_time_with_age
 from souverix.formatting import enum_name, format_duration, whole_numbers
 
 INDENT = "  "
 
 
 def describe(message: Message, depth: int = 0) -> Iterator[str]:
-    """Yields lines such as "label: value", with nested messages indented. Empty messages are left out. Times
-    have their age and exact time.
+    """Yields "label: value" lines, indenting nested messages and omitting empty ones.
+
+    Timestamps are shown both as an age and as an exact time.
     """
     indent = INDENT * depth
     for field, value in message.ListFields():
@@ -42,11 +43,11 @@ def describe(message: Message, depth: int = 0) -> Iterator[str]:
 
 
 def format_scalar(field: FieldDescriptor, value: Any) -> str | None:
-    """Returns the value as one line, or None if it needs several."""
+    """Formats a value on one line. Returns None for nested messages, which need several lines."""
     if isinstance(value, Timestamp):
         return format_time_with_age(value)
     if isinstance(value, Duration):
-        return format_duration(seconds_of(value))
+        return format_duration(duration_seconds(value))
     if field.type == FieldDescriptor.TYPE_MESSAGE:
         return None
     if field.enum_type is not None:
@@ -59,7 +60,7 @@ def format_scalar(field: FieldDescriptor, value: Any) -> str | None:
 
 
 def format_scalars(field: FieldDescriptor, values: Any) -> str | None:
-    """Returns the values of a repeated field as one line, or None if they need several. A term path is "1.3.2"."""
+    """Formats a repeated field on one line, or returns None for nested messages. Term paths appear as "1.3.2"."""
     texts = [format_scalar(field, value) for value in values]
     separator = "." if field.name in {"term", "term_path", "since"} else ", "
     return None if None in texts else separator.join(map(str, texts))

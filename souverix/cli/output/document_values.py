@@ -1,21 +1,23 @@
-"""Values in documents that must not be changed by accident: secrets and large numbers."""
+"""Document values that need special handling: secrets and large integers."""
 
 from __future__ import annotations
 
-#: Floating point represents every whole number up to this one exactly.
+#: A double represents every integer up to this value exactly.
 MAX_EXACT_INTEGER = 2**53
 
 
 class Secret:
-    """A value with the tag `!secret`. It is not a `str`, so that it cannot be sent before it is encrypted."""
+    """A value tagged `!secret`. Deliberately not a `str`, so that it cannot be sent unencrypted by accident."""
 
     def __init__(self, text: str) -> None:
         self.text = text
 
 
-def exact_integer(text: str) -> int:
-    """Parses an integer. Raises ValueError if floating point, which documents use, cannot hold it exactly."""
+def parse_exact_integer(text: str) -> int:
+    """Parses an integer. Raises ValueError if it would lose precision, because documents store numbers as doubles."""
     number = int(text)
     if abs(number) > MAX_EXACT_INTEGER:
-        raise ValueError(f"{text[:40]} is too large to be stored exactly: put it in quotes")
+        raise ValueError(
+            f"{text[:40]} is too large to be stored exactly; quote it to store it as a string"
+        )
     return number

@@ -1,7 +1,7 @@
 """Prints tables, names, CSV, JSON, YAML, notes and progress.
 
-Results go to stdout; notes, progress and errors go to stderr. Colours are used only on terminals. Control characters
-in texts from the fleet are escaped, so that they cannot affect the terminal.
+Results go to stdout; notes, progress and errors go to stderr. Colours are used only on terminals. Control characters in
+server data are escaped to prevent terminal injection.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from souverix.formatting import whole_numbers
 if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
 
-# Wide enough that rich never cuts or wraps a result. `table` fits tables to the terminal.
+# Wide enough that rich never truncates or wraps a result. The `table` module fits tables to the terminal.
 RESULT_WIDTH = 100_000
 # Control characters that JSON does not escape, and that could affect a terminal.
 _UNSAFE_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
-# Settings that the client names and that are options here, without their unit.
+# Matches client setting names in messages, so that they can be replaced with the equivalent CLI option.
 _SETTING = re.compile(
     "`(server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
 )
@@ -52,7 +52,7 @@ def escape_unprintable(text: str) -> str:
 
 
 def styled(text: str, style: str = "") -> Text:
-    """Returns a table cell with escaped text, in a style."""
+    """Returns a table cell with escaped text and a rich style."""
     return Text(escape_unprintable(text) or NOTHING, style=style)
 
 
@@ -66,17 +66,17 @@ class Output:
     """Prints results in one format to stdout, and everything else to stderr."""
 
     def __init__(self, format: Format, *, color: bool = True, file: TextIO | None = None) -> None:
-        """`file` takes the place of both streams."""
+        """If `file` is set, it replaces both stdout and stderr."""
         self.format = format
         use_color = color and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
         self.stdout = _console(file or sys.stdout, use_color, RESULT_WIDTH)
         self.stderr = _console(file or sys.stderr, use_color, None)
         self._printed_documents = 0
         self._has_printed_rows = False
-        #: True for names and CSV. Programs read them, so all other text goes to stderr.
+        #: True for `-o name` and `-o csv`. These are meant for scripts, so all other text goes to stderr.
         self.rows_only = format in LIST_FORMATS
         self._text = self.stderr if self.rows_only else self.stdout
-        # Most rows of a table repeat the coloured words of others.
+        # Cached because most table rows repeat the same few coloured values.
         self._coloured = lru_cache(maxsize=10_000)(self._with_colours)
 
     @property
@@ -90,7 +90,7 @@ class Output:
         return self.format is Format.NAME
 
     def shows(self, heading: str) -> bool:
-        """Tells whether tables in this format have a column."""
+        """Returns whether the current output format includes a column."""
         return self.format in (Format.WIDE, Format.CSV) or not isinstance(heading, Wide)
 
     def document(self, value: Mapping[str, Any]) -> None:
@@ -106,7 +106,7 @@ class Output:
         self.document(as_document(message))
 
     def stream_message(self, message: Message) -> None:
-        """Prints one of several messages: one line of JSON, or one YAML document of a sequence."""
+        """Prints one message of a stream, as a JSON line or a YAML document."""
         if self.format is Format.YAML:
             if self._printed_documents:
                 self._write("---")
@@ -116,21 +116,21 @@ class Output:
         self._printed_documents += 1
 
     def table(self, headings: Sequence[str], rows: Sequence[Sequence[Cell]], empty: str) -> None:
-        """Prints a table. Without rows, it prints the note `empty` to stderr instead."""
+        """Prints a table. If there are no rows, prints the message `empty` to stderr instead."""
         if not rows:
             self.note(empty)
         elif self._has_printed_rows and self.rows_only:
-            self.note(f"-o {self.format} shows only the first table; -o wide shows all")
+            self.note(f"-o {self.format} shows only the first table; use -o wide to see all tables")
         else:
             self.open_table(headings)(rows)
 
     def open_table(self, headings: Sequence[str]) -> Callable[[Sequence[Sequence[Cell]]], None]:
-        """Returns a function that prints further rows of a table. The header comes with the first ones.
+        """Returns a function that appends rows to a new table. The header is printed with the first rows.
 
-        Only on a terminal and without `-o wide` is the table fitted to a width. `-o name` prints the key columns.
+        On a terminal, the table is fitted to the width unless `-o wide` is set. `-o name` prints the key columns.
         """
-        visible = [index for index, name in enumerate(headings) if self.shows(name)]
-        headings = [headings[index] for index in visible]
+        visible_columns = [index for index, name in enumerate(headings) if self.shows(name)]
+        headings = [headings[index] for index in visible_columns]
         is_fitted = self.format is Format.TABLE and self.stdout.is_terminal
         header = [self._render(styled(heading, "bold")) for heading in headings]
         table = Table(headings, header, shutil.get_terminal_size().columns if is_fitted else None)
@@ -142,45 +142,49 @@ class Output:
             if self.format is Format.CSV and not self._has_printed_rows:
                 _write_csv(file, [headings])
             self._has_printed_rows = True
-            rendered = list(
+            rendered_rows = list(
                 zip(
-                    *(self._render_column([row[at] for row in rows]) for at in visible), strict=True
+                    *(
+                        self._render_column([row[column] for row in rows])
+                        for column in visible_columns
+                    ),
+                    strict=True,
                 )
             )
-            hidden = table.hidden_headings
+            previously_hidden = table.hidden_headings
             if self.format is Format.CSV:
                 values = (
                     [cell.plain if cell.plain != NOTHING else "" for cell in row]
-                    for row in rendered
+                    for row in rendered_rows
                 )
                 _write_csv(file, values)
             elif self.prints_names:
                 keys = key_columns(headings)
                 file.writelines(
-                    f"{'/'.join(row[index].plain for index in keys)}\n" for row in rendered
+                    f"{'/'.join(row[index].plain for index in keys)}\n" for row in rendered_rows
                 )
             else:
-                file.writelines(f"{line}\n" for line in table.lines(rendered))
+                file.writelines(f"{line}\n" for line in table.lines(rendered_rows))
             file.flush()
-            if table.hidden_headings not in (hidden, []):
+            if table.hidden_headings not in (previously_hidden, []):
                 self.note(f"-o wide also shows {', '.join(table.hidden_headings)}")
 
         return write
 
     def name(self, name: str) -> None:
-        """Prints the name of a resource, for `-o name`."""
+        """Prints a resource name for `-o name`."""
         self._has_printed_rows = True
         self._write(escape_unprintable(name))
 
     def _render_column(self, cells: Sequence[Cell]) -> list[RenderedCell]:
-        """Renders equal strings, and a styled text that rows share, only once."""
+        """Renders a column's cells. Equal strings and shared `Text` objects are rendered only once."""
         keys = [cell if isinstance(cell, str) else id(cell) for cell in cells]
         distinct = dict(zip(keys, cells, strict=True))
         rendered = {key: self._render(cell) for key, cell in distinct.items()}
         return [rendered[key] for key in keys]
 
     def _render(self, cell: Cell) -> RenderedCell:
-        """Renders a cell. Rich's own tables take a second for 500 rows."""
+        """Renders a cell. Rich's own tables are not used because they take a second for 500 rows."""
         if not isinstance(cell, Text):
             text = escape_unprintable(cell) or NOTHING
             return RenderedCell(text, text, cell_len(text))
@@ -208,7 +212,7 @@ class Output:
         self._text.file.flush()
 
     def note(self, text: str, style: str = "dim") -> None:
-        """Prints a note to stderr. A setting that the client names, such as `server_name`, becomes --server-name."""
+        """Prints a note to stderr, rewriting client settings such as `server_name` as options (--server-name)."""
         text = _SETTING.sub(lambda match: f"--{match[1].replace('_', '-')}", text)
         self.stderr.print(Text(escape_unprintable(text), style=style), soft_wrap=True)
 
@@ -236,7 +240,7 @@ class Output:
 
     def progress(self, *columns: ProgressColumn) -> Progress:
         """Returns a progress bar on stderr. It is visible only on a terminal."""
-        from rich.progress import (  # Not at the top: few verbs show progress.
+        from rich.progress import (  # Imported lazily: few commands show progress.
             BarColumn,
             Progress,
             TaskProgressColumn,
@@ -254,7 +258,7 @@ class Output:
 
     def busy(self, text: str) -> AbstractContextManager[object]:
         """Returns an activity indicator on stderr, for a wait of unknown length. It is visible only on a terminal."""
-        from rich.progress import TimeElapsedColumn  # Not at the top: as above.
+        from rich.progress import TimeElapsedColumn  # Imported lazily.
 
         progress = self.progress(TimeElapsedColumn())
         progress.add_task(escape_unprintable(text), total=None)
@@ -266,7 +270,7 @@ class Output:
 
 
 def _write_csv(file: IO[str], rows: Iterable[Sequence[str]]) -> None:
-    import csv  # Not at the top: few runs need it.
+    import csv  # Imported lazily: rarely needed.
 
     csv.writer(file, lineterminator="\n").writerows(rows)
 

@@ -1,4 +1,4 @@
-"""The columns that the contract declares for the table of nodes, with the option `column`."""
+"""Node table columns that the API schema declares with the `column` field option."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from souverix.v1 import node_pb2, options_pb2
 
 
 def reported_columns() -> dict[str, str]:
-    """Returns the path in a node of each such field, by its heading."""
+    """Maps each declared column heading to its field path in `Node`."""
     column: Any = options_pb2.column
     return {
         Wide(name.upper().replace("_", " ")): f"actual_state.runtime.{field.name}"

@@ -1,4 +1,4 @@
-"""Sizes in bytes, as people write them in options."""
+"""Parses human-readable byte sizes in options."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ def parse_size(text: str) -> int:
     size = size_bytes(text)
     if size is None:
         raise BadInput(
-            f"{text!r} is not a size", "write it like 100MB or 4GiB, or as a number of bytes"
+            f"invalid size {text!r}", "use a value such as 100MB or 4GiB, or a number of bytes"
         )
     return size

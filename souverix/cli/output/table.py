@@ -1,7 +1,7 @@
-"""Lays out tables. On a terminal a table fits the width; elsewhere each row is one line with whole values.
+"""Table layout. On a terminal, a table is fitted to the width; otherwise each row is one untruncated line.
 
-A column that does not fit moves to a line of its own below each row. The type of a heading changes that: see `Key`,
-`Minor`, `Wide` and `Abridged`.
+By default, a column that does not fit overflows to its own line under each row. The heading types `Key`, `Minor`,
+`Wide` and `Abridged` change this behaviour.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from rich.cells import set_cell_size
 
-#: What an empty cell shows.
+#: The placeholder for an empty cell.
 NOTHING = "-"
 
 _GAP = "  "
@@ -20,38 +20,38 @@ _INDENT = "    "
 
 
 class Key(str):
-    """The heading of a column that identifies the row, and so always stays in it. Default: the first column."""
+    """Marks a column that identifies the row and never overflows. By default, the first column is the key."""
 
 
 class Minor(str):
-    """The heading of a column that is left out if the terminal has no room for it."""
+    """Marks a column that is hidden if the terminal is too narrow."""
 
 
 class Wide(str):
-    """The heading of a column that only `-o wide` and `-o csv` show."""
+    """Marks a column that appears only with `-o wide` and `-o csv`."""
 
 
 class Abridged(str):
-    """The heading of a column whose values can fill pages. A terminal shows only their first line."""
+    """Marks a column with potentially very long values, which are truncated to one line on a terminal."""
 
 
 class RenderedCell(NamedTuple):
     """A cell, ready for printing."""
 
     plain: str
-    #: With the escape sequences of its colours.
+    #: The text including colour escape sequences.
     text: str
-    #: In columns of the terminal.
+    #: The display width in terminal columns.
     width: int
 
 
-class Layout(NamedTuple):
-    """Where the columns of a table go, by their indexes."""
+class TableLayout(NamedTuple):
+    """The placement of a table's columns, which are identified by index."""
 
-    #: The columns in the row, with their widths.
+    #: The width of each column that fits on the row's own line.
     inline: dict[int, int]
     below: list[int]
-    #: Columns that have values and are left out.
+    #: Non-empty columns that are not shown.
     hidden: list[int]
 
 
@@ -61,7 +61,7 @@ def key_columns(headings: Sequence[str]) -> list[int]:
 
 
 class Table:
-    """A table whose rows can arrive in batches. `max_width` is that of the terminal, or None for no limit."""
+    """A table whose rows can arrive in batches. `max_width` is the terminal width, or None for no limit."""
 
     def __init__(
         self, headings: Sequence[str], header: Sequence[RenderedCell], max_width: int | None
@@ -71,15 +71,15 @@ class Table:
         self._max_width = max_width
         self._widths = [cell.width for cell in header]
         self._filled: set[int] = set()
-        self._layout: Layout | None = None
+        self._layout: TableLayout | None = None
 
     @property
     def hidden_headings(self) -> list[str]:
-        """The columns that had values in the rows so far, and were left out."""
+        """The headings of non-empty columns that are currently hidden."""
         return [self._headings[index] for index in self._layout.hidden] if self._layout else []
 
     def lines(self, rows: Sequence[Sequence[RenderedCell]]) -> Iterator[str]:
-        """Yields the lines of further rows. The header comes first, and on a terminal again if the columns move."""
+        """Yields the lines for a batch of rows. On a terminal, the header is repeated whenever the layout changes."""
         for index, column in enumerate(zip(*rows, strict=True)):
             self._widths[index] = max(self._widths[index], *(cell.width for cell in column))
             if any(cell.plain != NOTHING for cell in column):
@@ -87,36 +87,36 @@ class Table:
         previous, layout = self._layout, self._fit()
         self._layout = layout
         if previous is None or (self._max_width and previous.inline != layout.inline):
-            yield _row(self._header, layout)
+            yield _format_row(self._header, layout)
         for row in rows:
-            yield _row(row, layout)
+            yield _format_row(row, layout)
             for index in layout.below:
                 yield from self._below(self._headings[index], row[index])
 
-    def _fit(self) -> Layout:
-        """Assigns the width to key columns, then to ordinary, minor and empty ones, each from left to right."""
+    def _fit(self) -> TableLayout:
+        """Allocates width to key columns first, then to ordinary, minor and empty columns, from left to right."""
         if self._max_width is None:
-            return Layout(dict(enumerate(self._widths)), [], [])
+            return TableLayout(dict(enumerate(self._widths)), [], [])
         keys = key_columns(self._headings)
 
         def rank(index: int) -> tuple[bool, ...]:
             is_minor = isinstance(self._headings[index], Minor)
             return index not in keys, index not in self._filled, is_minor
 
-        layout = Layout({}, [], [])
+        layout = TableLayout({}, [], [])
         remaining_width = self._max_width + len(_GAP)
         for index in sorted(range(len(self._headings)), key=rank):
-            needed = self._widths[index] + len(_GAP)
-            if index in keys or needed <= remaining_width:
+            needed_width = self._widths[index] + len(_GAP)
+            if index in keys or needed_width <= remaining_width:
                 layout.inline[index] = self._widths[index]
-                remaining_width -= needed
+                remaining_width -= needed_width
             elif index in self._filled:
                 is_minor = isinstance(self._headings[index], Minor)
                 (layout.hidden if is_minor else layout.below).append(index)
         return layout._replace(inline=dict(sorted(layout.inline.items())))
 
     def _below(self, heading: str, cell: RenderedCell) -> list[str]:
-        """Returns the lines of a cell below its row. They break only at spaces, so that ids can be copied."""
+        """Formats a cell that overflows under its row. Lines wrap only at spaces, so that IDs can be copied."""
         label = f"{_INDENT}{heading.lower()}: " if heading else _INDENT
         if cell.plain == NOTHING:
             return []
@@ -133,7 +133,7 @@ class Table:
         )
 
 
-def _row(cells: Sequence[RenderedCell], layout: Layout) -> str:
+def _format_row(cells: Sequence[RenderedCell], layout: TableLayout) -> str:
     padded = [
         cells[index].text + " " * (width - cells[index].width)
         for index, width in layout.inline.items()

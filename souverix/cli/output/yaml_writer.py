@@ -1,7 +1,7 @@
-"""Writes YAML in block style, with the same text as PyYAML's emitter, which takes 4 ms for a node.
+"""A fast block-style YAML writer that produces the same output as PyYAML, which takes 4 ms per node resource.
 
-Nearly all lines are a short key with a simple value. They are written here. Every other entry is left to PyYAML, so
-this module has no rules for escaping and folding. libyaml is no way out: it escapes and folds differently.
+Nearly all lines consist of a short key and a simple value, and are formatted directly. Other entries are delegated to
+PyYAML, so this module needs no escaping or folding rules. libyaml is not used because it escapes and folds differently.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ import yaml
 
 from souverix.cli.output.yaml_dialect import Dumper
 
-#: The emitter folds a value at a space beyond this column.
+#: PyYAML folds a value at the first space beyond this column.
 _WIDTH = 80
 
-#: It writes keys of about 128 characters in another form.
-_LONGEST_KEY = 100
+#: PyYAML switches to explicit key syntax at about 128 characters.
+_MAX_KEY_LENGTH = 100
 
 _INDENT = "  "
 
-#: Text without any character that has a meaning in YAML at its place.
+#: Matches strings that contain no YAML syntax.
 _SIMPLE_TEXT = re.compile(r"[A-Za-z0-9](?:[\w./+=,()@-]|:(?=\S)| (?=\S))*", re.ASCII)
 _SIMPLE_FLOAT = re.compile(r"-?\d+\.\d+")
 
 
-def emitted(value: Any) -> str:
-    """Returns a value as PyYAML writes it, without a final line break."""
+def dump_with_pyyaml(value: Any) -> str:
+    """Formats a value with PyYAML, without a trailing newline."""
     text: str = yaml.dump(value, Dumper=Dumper, sort_keys=False, allow_unicode=True)
     return text.removesuffix("\n").removesuffix("\n...")
 
 
-def written(value: Any) -> str:
-    """Returns the same as `emitted`, except that an object which occurs twice is written twice, without an alias."""
+def dump_yaml(value: Any) -> str:
+    """Formats a value like `dump_with_pyyaml`, except that repeated objects are written out instead of aliased."""
     if not _is_block(value):
-        return emitted(value)
+        return dump_with_pyyaml(value)
     lines: list[str] = []
     _write_block(value, "", "", lines)
     return "\n".join(lines)
@@ -47,33 +47,38 @@ def _is_block(value: Any) -> bool:
 
 
 def _write_block(block: Any, lead: str, indent: str, lines: list[str]) -> None:
-    """`lead` takes the place of `indent` in the first line: it has the dashes of the lists that begin there."""
-    deeper = indent + _INDENT
+    """Appends a mapping or list to `lines`.
+
+    `lead` replaces `indent` on the first line, and includes the dashes of any list items that start there.
+    """
+    nested_indent = indent + _INDENT
     if type(block) is list:
         for item in block:
             if _is_block(item):
-                _write_block(item, f"{lead}- ", deeper, lines)
+                _write_block(item, f"{lead}- ", nested_indent, lines)
             else:
-                lines.append(_line(f"{lead}- ", item) or _emitted_at([item], lead))
+                lines.append(_format_simple_line(f"{lead}- ", item) or _dump_indented([item], lead))
             lead = indent
         return
     for key, item in block.items():
-        name = _simple_text(key) if type(key) is str and len(key) <= _LONGEST_KEY else ""
+        name = (
+            _format_simple_string(key) if type(key) is str and len(key) <= _MAX_KEY_LENGTH else ""
+        )
         if name and _is_block(item):
             lines.append(f"{lead}{name}:")
-            below = indent if type(item) is list else deeper
-            _write_block(item, below, below, lines)
+            child_indent = indent if type(item) is list else nested_indent
+            _write_block(item, child_indent, child_indent, lines)
         else:
-            line = name and _line(f"{lead}{name}: ", item)
-            lines.append(line or _emitted_at({key: item}, lead))
+            line = name and _format_simple_line(f"{lead}{name}: ", item)
+            lines.append(line or _dump_indented({key: item}, lead))
         lead = indent
 
 
-def _line(start: str, value: Any) -> str:
-    """Returns the line that ends with a simple value; empty for any other value."""
+def _format_simple_line(start: str, value: Any) -> str:
+    """Returns `start` followed by a simple value, or an empty string if the value needs PyYAML."""
     kind = type(value)
     if kind is str:
-        text = _simple_text(value)
+        text = _format_simple_string(value)
         if " " in text and len(start) + len(text) > _WIDTH:
             return ""
     elif kind in (int, bool, dict, list):
@@ -84,16 +89,16 @@ def _line(start: str, value: Any) -> str:
 
 
 @lru_cache(maxsize=4096)
-def _simple_text(text: str) -> str:
-    """Returns a simple text, in quotes if it would be read as another type; empty for any other text."""
+def _format_simple_string(text: str) -> str:
+    """Formats a string, quoted if it would parse as another type. Returns an empty string if it needs PyYAML."""
     if not _SIMPLE_TEXT.fullmatch(text):
         return ""
     other_types = Dumper.yaml_implicit_resolvers.get(text[0], ())
     return f"'{text}'" if any(pattern.match(text) for _, pattern in other_types) else text
 
 
-def _emitted_at(entry: Any, lead: str) -> str:
-    """Lets PyYAML write the only entry of a block at the column behind `lead`, by nesting it in as many lists."""
+def _dump_indented(entry: Any, lead: str) -> str:
+    """Formats a single-entry block with PyYAML, nesting it in lists to reproduce the indentation of `lead`."""
     for _ in range(len(lead) // len(_INDENT)):
         entry = [entry]
-    return lead + emitted(entry)[len(lead) :]
+    return lead + dump_with_pyyaml(entry)[len(lead) :]

@@ -21,8 +21,8 @@ from souverix.cli.commands.fleet.strategy import format_wave, parse_wave
 from souverix.cli.component_options import COMPONENT_FIELDS
 from souverix.cli.options import to_kebab_case
 from souverix.cli.output.json_yaml import read_flag_value
-from souverix.cli.output.times import seconds_of
-from souverix.cli.requests import field_of
+from souverix.cli.output.times import duration_seconds
+from souverix.cli.requests import find_option_field
 from souverix.cli.resources import Resource
 from souverix.client import AsyncClient, BadInput
 from souverix.console.forms.action import Field, Form, FormDraft, split_lines
@@ -174,7 +174,7 @@ class ResourceEditor:
                 for key, component_spec in spec.components.items()
             }
             return [f"{key}={text}" for key, text in sorted(parts.items()) if text]
-        if not (spec_field := field_of(spec, self._options[name])):
+        if not (spec_field := find_option_field(spec, self._options[name])):
             return None
         path, field = spec_field
         value = attrgetter(path)(spec)
@@ -183,7 +183,7 @@ class ResourceEditor:
         if field.message_type:
             if field.message_type.name != "Duration":
                 return None
-            return [format_exact_duration(seconds_of(value))] if value.ByteSize() else []
+            return [format_exact_duration(duration_seconds(value))] if value.ByteSize() else []
         items = list(filter(None, value if field.is_repeated else [value]))
         if field.enum_type:
             return [to_kebab_case(enum_name(field.enum_type, item)) for item in items]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from souverix.cli.output.output import escape_unprintable
 from souverix.cli.output.table import NOTHING
-from souverix.cli.output.yaml_writer import emitted, written
-from souverix.cli.results import cells, rows_of
+from souverix.cli.output.yaml_writer import dump_with_pyyaml, dump_yaml
+from souverix.cli.results import format_row, format_rows
 from souverix.v1 import node_pb2
 from tests.examples import examples
 from tests.unit.cli.conftest import Serve
@@ -49,12 +49,12 @@ DOCUMENTS = st.recursive(
 @examples(percent=300)
 def test_yaml_is_that_of_the_library(document: Any) -> None:
     unshared = json.loads(json.dumps(document))
-    assert written(unshared) == emitted(unshared)
+    assert dump_yaml(unshared) == dump_with_pyyaml(unshared)
 
 
 def test_an_object_that_occurs_twice_gets_no_alias() -> None:
     shared = ["a"]
-    assert written({"one": shared, "two": shared}) == "one:\n- a\ntwo:\n- a"
+    assert dump_yaml({"one": shared, "two": shared}) == "one:\n- a\ntwo:\n- a"
 
 
 NODES = st.builds(
@@ -86,7 +86,7 @@ def test_the_rows_of_a_table_are_those_of_single_messages(nodes: list[node_pb2.N
         ]
 
     columns = {field: field for field in FIELDS}
-    assert shown(rows_of(columns, nodes)) == shown(cells(columns, node) for node in nodes)
+    assert shown(format_rows(columns, nodes)) == shown(format_row(columns, node) for node in nodes)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import time
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.output.times import format_age, format_time, parse_duration, seconds_of
+from souverix.cli.output.times import duration_seconds, format_age, format_time, parse_duration
 from souverix.client.errors import BadInput
 from souverix.formatting import format_duration
 
@@ -17,7 +17,7 @@ from souverix.formatting import format_duration
     [("17h", 61200), ("3.75h", 13500), ("1h30m", 5400), ("250ms", 0.25), ("2d", 172800), ("0s", 0)],
 )
 def test_durations_are_read(text: str, seconds: float) -> None:
-    assert seconds_of(parse_duration(text)) == seconds
+    assert duration_seconds(parse_duration(text)) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "5", "h", "-5m", "5 m", "1e3s", "5w", "99999999d", "\u0665m"])

@@ -19,9 +19,9 @@ from souverix.cli.listing import send_list
 from souverix.cli.options import FILE
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Key, Minor, Wide
-from souverix.cli.output.times import day_of, format_time, time_ago
+from souverix.cli.output.times import format_time, parse_day, time_ago
 from souverix.cli.requests import fill
-from souverix.cli.results import Columns, coloured, columns_of, present, show_table
+from souverix.cli.results import Columns, field_columns, present, show_table, status_cell
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
@@ -78,7 +78,7 @@ COLUMNS: Columns = {
     "TIME": _format_entry_time,
     "PRINCIPAL": "record.principal",
     "ACTION": lambda entry: entry.record.verb or _format_action(entry),
-    **columns_of("record.resource", "record.outcome"),
+    **field_columns("record.resource", "record.outcome"),
     "ORIGIN": _format_entry_origin,
     Wide("METHOD"): _format_action,
     Minor("SOURCE"): "record.source",
@@ -101,7 +101,7 @@ UNAUDITED_WRITE_COLUMNS: Columns = {
     "SUBJECT": "subject",
 }
 VERDICT_COLUMNS: Columns = {
-    "VERDICT": lambda verdict: coloured(_format_verdict(verdict)),
+    "VERDICT": lambda verdict: status_cell(_format_verdict(verdict)),
     **STREAM_KEY_COLUMNS,
     "EVENTS": "events",
     "REMOVED": "removed_events",
@@ -123,7 +123,7 @@ def _format_stream_origin(report: StreamReport) -> str:
 
 
 EXPORT_COLUMNS: Columns = {
-    "VERDICT": lambda report: coloured(_PROOF_STATUS_LABELS[report.status]),
+    "VERDICT": lambda report: status_cell(_PROOF_STATUS_LABELS[report.status]),
     "DOMAIN": lambda report: report.stream.domain,
     "ORIGIN": _format_stream_origin,
     "LANE": lambda report: report.stream.lane.name.lower(),
@@ -167,7 +167,7 @@ group = Verbs(
     "Show only entries from this day (UTC): a date, today, yesterday, or a weekday (its latest "
     "occurrence before today).",
     "day",
-    type=day_of,
+    type=parse_day,
 )
 @option("--outcome", "Filter by outcome.", type=options.EnumChoice(audit_pb2.AuditOutcome))
 @option(

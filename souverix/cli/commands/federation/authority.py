@@ -14,7 +14,7 @@ from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
 from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.confirmation import dry_run
 from souverix.cli.output.table import Minor
-from souverix.cli.output.times import parse_duration, seconds_of
+from souverix.cli.output.times import duration_seconds, parse_duration
 from souverix.cli.requests import fill, send
 from souverix.cli.results import Columns, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verb
@@ -55,7 +55,9 @@ def format_sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
     """Formats a sync strategy, for example "periodic 15m"."""
     mode = (enum_field_name(sync, "mode") or "CONTINUOUS").lower()
     interval = (
-        f" {format_duration(seconds_of(sync.frequency))}" if sync.HasField("frequency") else ""
+        f" {format_duration(duration_seconds(sync.frequency))}"
+        if sync.HasField("frequency")
+        else ""
     )
     return mode + interval
 
@@ -258,7 +260,7 @@ def transfer(session: Session, domain: str, **option_values: Any) -> None:
     if option_values["wait"] and record.next_master and not option_values["validate_only"]:
         with session.output.busy(f"waiting for {record.master_of_record} to release {domain}"):
             reply.domain.CopyFrom(
-                _wait_for_transfer(session, domain, seconds_of(option_values["wait_timeout"]))
+                _wait_for_transfer(session, domain, duration_seconds(option_values["wait_timeout"]))
             )
         record = reply.domain.authority.record
     outcome = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"

@@ -15,7 +15,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.commands.federation.bundle import create_file_atomically
 from souverix.cli.output.output import as_document
-from souverix.cli.output.times import format_time, seconds_of, time_ago
+from souverix.cli.output.times import duration_seconds, format_time, time_ago
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import counted, format_duration
@@ -42,9 +42,9 @@ class AvailabilityTotals:
     def add(self, node: availability_pb2.NodeAvailability) -> None:
         """Adds a node's durations and outages to the totals."""
         self.nodes += 1
-        self.up_s += seconds_of(node.up)
-        self.down_s += seconds_of(node.down)
-        self.unknown_s += seconds_of(node.unknown)
+        self.up_s += duration_seconds(node.up)
+        self.down_s += duration_seconds(node.down)
+        self.unknown_s += duration_seconds(node.unknown)
         self.outages += node.outages
 
     @property

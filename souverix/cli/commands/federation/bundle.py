@@ -19,7 +19,7 @@ from souverix.cli.output.output import Cell
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.times import format_time, parse_duration
 from souverix.cli.requests import fill
-from souverix.cli.results import present, word
+from souverix.cli.results import enum_cell, present
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.formats.bundle.errors import BundleRefused
@@ -384,7 +384,7 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
         return
     parts: list[Cell] = [
         f"{path.name}:",
-        word(result, "outcome"),
+        enum_cell(result, "outcome"),
         f"{counted(result.events_applied, 'event')} applied, {result.events_repeated} already known",
     ]
     if result.rejected_batches:

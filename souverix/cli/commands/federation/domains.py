@@ -15,7 +15,14 @@ from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import NodeImpact, Resource
-from souverix.cli.results import Columns, due, labels, marks, note_freshness, present_rows
+from souverix.cli.results import (
+    Columns,
+    flags_cell,
+    format_due_time,
+    labels,
+    note_freshness,
+    present_rows,
+)
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
@@ -150,8 +157,8 @@ DOMAINS = Resource(
         "MASTER-OF-RECORD": "authority.record.master_of_record",
         Minor("TERM"): "authority.term_path",
         Minor("AS OF"): "as_of_time",
-        Minor("NEXT SYNC"): lambda domain: due(domain, "next_sync_time"),
-        "FLAGS": marks,
+        Minor("NEXT SYNC"): lambda domain: format_due_time(domain, "next_sync_time"),
+        "FLAGS": flags_cell,
         Wide("LABELS"): labels,
     },
     spec_options=(

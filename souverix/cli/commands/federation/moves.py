@@ -10,7 +10,7 @@ import click
 from souverix.cli import confirmation, listing, options, verbs
 from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.global_options import Format
-from souverix.cli.output.times import seconds_of
+from souverix.cli.output.times import duration_seconds
 from souverix.cli.requests import fill
 from souverix.cli.results import Columns, present, present_rows, present_write
 from souverix.cli.session import Session, Verb
@@ -120,7 +120,10 @@ def move(session: Session, **option_values: Any) -> None:
     confirmation.confirm(session, preview.node_count, option_values)
     session.connection.call(request)
     reply = _wait_for_move(
-        session, domain, option_values["wait_for_nodes"], seconds_of(option_values["wait_timeout"])
+        session,
+        domain,
+        option_values["wait_for_nodes"],
+        duration_seconds(option_values["wait_timeout"]),
     )
 
     def show() -> None:

@@ -27,17 +27,17 @@ from souverix.cli.commands.federation.moves import move
 from souverix.cli.commands.federation.recovery import confirm_membership
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import NOTHING, Key, Minor
-from souverix.cli.output.times import format_time, parse_duration, seconds_of
+from souverix.cli.output.times import duration_seconds, format_time, parse_duration
 from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
     age,
-    columns_of,
-    due,
+    enum_cell,
     exact_time,
+    field_columns,
+    format_due_time,
     present,
     present_rows,
-    word,
 )
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
@@ -76,9 +76,9 @@ STREAM_KEY_COLUMNS: Columns = {
     Key("LANE"): lambda row: enum_field_name(row.stream, "lane").lower() or "log",
 }
 PEER_COLUMNS: Columns = {
-    **columns_of("controller", "domain", "role", "state"),
+    **field_columns("controller", "domain", "role", "state"),
     "SEEN": "last_seen_time",
-    "NEXT SYNC": lambda peer: due(peer, "next_sync_time"),
+    "NEXT SYNC": lambda peer: format_due_time(peer, "next_sync_time"),
     "BEHIND": "lag.behind",
     "BACKLOG": lambda peer: str(count_backlog(peer.lag)) if peer.HasField("lag") else "",
     Minor("SKEW"): "clock_skew",
@@ -125,7 +125,7 @@ _NO_LAG = "nothing to send"
 
 def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     """Formats the replication lag, with the backlog by kind: "3.75h behind, 120 events (113 messages, 7 config)"."""
-    behind_s, events = seconds_of(lag.behind), count_backlog(lag)
+    behind_s, events = duration_seconds(lag.behind), count_backlog(lag)
     if not behind_s and not events:
         return _NO_LAG
     kinds = ", ".join(
@@ -137,7 +137,7 @@ def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     text = f"{format_duration(behind_s)} behind, {counted(events, 'event')}"
     text += f" ({kinds})" if events > lag.backlog.messages else ""
     if lag.HasField("estimated_duration"):
-        text += f", about {format_duration(seconds_of(lag.estimated_duration))} to catch up"
+        text += f", about {format_duration(duration_seconds(lag.estimated_duration))} to catch up"
     return text
 
 
@@ -147,7 +147,9 @@ def count_backlog(lag: connectivity_pb2.ReplicationLag) -> int:
 
 
 def _format_peer(peer: controller_pb2.Peer) -> Text:
-    text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(word(peer, "state"))
+    text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(
+        enum_cell(peer, "state")
+    )
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
     lag = format_lag(peer.lag) if peer.HasField("lag") else "replication lag unknown"
@@ -181,7 +183,7 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     else:
         state.append(("nothing received yet", "yellow"))
     if domain.HasField("next_sync_time"):
-        state.append((f"next sync {due(domain, 'next_sync_time')}", ""))
+        state.append((f"next sync {format_due_time(domain, 'next_sync_time')}", ""))
     elif domain.HasField("unreachable_since_time"):
         state.append((f"unreachable for {age(domain, 'unreachable_since_time')}", "yellow"))
     lines = [
@@ -401,7 +403,9 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
     peak_backlog = 0
     with session.output.progress() as progress:
         task = progress.add_task("opening a session", total=None)
-        for reply in session.connection.stream(request, seconds_of(wait_timeout) + SYNC_MARGIN_S):
+        for reply in session.connection.stream(
+            request, duration_seconds(wait_timeout) + SYNC_MARGIN_S
+        ):
             backlog = count_backlog(reply.parent.lag)
             peak_backlog = max(peak_backlog, backlog)
             description = (
@@ -414,12 +418,12 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
                 description=description,
             )
     # Some sync modes close the session after syncing, so the link state is only meaningful if the sync is incomplete.
-    text = styled("in sync", "green") if reply.in_sync else word(reply.parent, "state")
+    text = styled("in sync", "green") if reply.in_sync else enum_cell(reply.parent, "state")
     detail = "both sides have the same events" if reply.in_sync else format_lag(reply.parent.lag)
     present(session, reply, lambda: session.output.line(text, detail))
     if not reply.in_sync:
         raise WaitedTooLong(
-            f"sync did not complete within {format_duration(seconds_of(wait_timeout))}",
+            f"sync did not complete within {format_duration(duration_seconds(wait_timeout))}",
             "check the link with `souverixctl get peers`, then retry with a longer --wait-timeout",
         )
 

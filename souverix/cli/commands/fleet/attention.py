@@ -11,10 +11,10 @@ from souverix.cli.commands import projections
 from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Key, Minor
-from souverix.cli.output.times import format_time, parse_duration, seconds_of
+from souverix.cli.output.times import duration_seconds, format_time, parse_duration
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, coloured, columns_of, present_rows, present_write
+from souverix.cli.results import Columns, field_columns, present_rows, present_write, status_cell
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
@@ -31,7 +31,7 @@ def _format_state(item: attention_pb2.AttentionItem) -> Cell:
     """Formats an item's state, such as "ACKNOWLEDGED by user:alice", with a marker if the item may be stale."""
     principal_suffix = f" by {item.mark_principal}" if item.mark_principal else ""
     staleness = " (may be stale)" if item.HasField("unreachable_since_time") else ""
-    return coloured(f"{enum_field_name(item, 'state')}{principal_suffix}{staleness}")
+    return status_cell(f"{enum_field_name(item, 'state')}{principal_suffix}{staleness}")
 
 
 def _format_node_count(item: attention_pb2.AttentionItem) -> str:
@@ -50,7 +50,7 @@ COLUMNS: Columns = {
     Minor("AGE"): "since",
     "STATE": _format_state,
     Key("ITEM"): "id",
-    **columns_of("cause", "next_step"),
+    **field_columns("cause", "next_step"),
 }
 
 ATTENTION_ITEMS = Resource(
@@ -176,7 +176,7 @@ def set_attention(session: Session, **option_values: Any) -> None:
         )
     if state != "snoozed" and snooze is not None:
         raise BadInput("--duration requires --state snoozed")
-    if state == "snoozed" and (snooze is None or seconds_of(snooze) <= 0):
+    if state == "snoozed" and (snooze is None or duration_seconds(snooze) <= 0):
         raise BadInput("--state snoozed requires a positive --duration, such as 2h")
     reply = send(session, attention_pb2.MarkAttentionItemRequest(), option_values)
     outcome = _STATE_MESSAGES[state].format(format_time(reply.item.mark.snooze_until))

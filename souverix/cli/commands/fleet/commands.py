@@ -23,12 +23,17 @@ from souverix.cli.documents import reject_secret
 from souverix.cli.encryption import domain_encryptor, node_encryptor
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
-from souverix.cli.output.times import format_time, format_time_with_age, parse_duration, seconds_of
+from souverix.cli.output.times import (
+    duration_seconds,
+    format_time,
+    format_time_with_age,
+    parse_duration,
+)
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
-    due,
+    format_due_time,
     present_details,
     present_rows,
     present_write,
@@ -187,7 +192,7 @@ _issue_options = combined(
     options.reason_option,
     options.write_options,
 )
-_override_option = option("--override-constraints REASON", options.ABOUT_OVERRIDE)
+_override_option = option("--override-constraints REASON", options.OVERRIDE_HELP)
 
 
 def _issue_command(
@@ -229,7 +234,7 @@ def _issue_command(
         _wait_for_command(
             session,
             reply.command,
-            seconds_of(wait_timeout)
+            duration_seconds(wait_timeout)
             if wait_timeout
             else estimate_completion_s(reply.command) + WAIT_MARGIN_S,
         )
@@ -563,7 +568,7 @@ def format_delivery_delay(wait: command_pb2.CommandWait) -> str:
     text = f"{counted(wait.node_count, 'node')} in {wait.domain} ({wait.cause})"
     if not wait.HasField("delivery_time"):
         return f"{text}: delivery time unknown"
-    arrival, result = due(wait, "delivery_time"), due(wait, "result_time")
+    arrival, result = format_due_time(wait, "delivery_time"), format_due_time(wait, "result_time")
     if arrival == "now":
         return f"{text}: result expected {result}"
     return f"{text}: delivery expected {arrival}" + (

@@ -16,7 +16,15 @@ from souverix.cli.commands.supply.artifacts import UNVERIFIED_NODE_COLUMNS
 from souverix.cli.commands.supply.vulnerabilities import print_findings, suppressed_option
 from souverix.cli.listing import send_list
 from souverix.cli.requests import send
-from souverix.cli.results import Columns, age, columns_of, note_freshness, present, show_table, word
+from souverix.cli.results import (
+    Columns,
+    age,
+    enum_cell,
+    field_columns,
+    note_freshness,
+    present,
+    show_table,
+)
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.client.vulnerabilities import is_vulnerability_id, unknown_in
@@ -46,7 +54,7 @@ def _format_packages(node: artifact_pb2.NodeExposure) -> str:
 
 
 AFFECTED_NODE_COLUMNS: Columns = {
-    **columns_of("node", "domain", "exposure"),
+    **field_columns("node", "domain", "exposure"),
     "COMPONENTS": lambda node: ", ".join(
         component.component or HOST_LABEL for component in _find_exposure_sources(node)
     ),
@@ -57,7 +65,7 @@ AFFECTED_NODE_COLUMNS: Columns = {
 SBOM_COLUMNS: Columns = {
     "COMPONENT": lambda version: version.component or HOST_LABEL,
     "SBOM": "digest",
-    "STATE": lambda version: version.reason or word(version, "state"),
+    "STATE": lambda version: version.reason or enum_cell(version, "state"),
     "PACKAGES": "component_count",
     "UNIDENTIFIED": "unidentified_count",
     "SOFTWARE": "software_version",

@@ -20,17 +20,17 @@ from souverix.cli.commands.federation.domains import fetch_domains, with_cluster
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Minor
-from souverix.cli.output.times import format_time, seconds_of, time_in
+from souverix.cli.output.times import duration_seconds, format_time, time_in
 from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
-    coloured,
-    columns_of,
+    enum_cell,
+    field_columns,
     note_freshness,
     present,
     present_write,
     show_table,
-    word,
+    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -45,7 +45,7 @@ def _format_staleness(message: drift_pb2.Drift | drift_pb2.DriftSums) -> str:
     """Formats the age of the data that the drift was computed from, rounded down to seconds."""
     if not message.HasField("stale_by"):
         return ""
-    seconds = int(seconds_of(message.stale_by))
+    seconds = int(duration_seconds(message.stale_by))
     return format_duration(seconds) if seconds else "0s"
 
 
@@ -66,7 +66,7 @@ DOMAIN_COLUMNS: Columns = {
 NODE_COLUMNS: Columns = {
     "NODE": "id",
     "DOMAIN": "domain",
-    **columns_of("drift.state", "drift.score"),
+    **field_columns("drift.state", "drift.score"),
     "OBJECTS": "drift.drifting_object_count",
     Minor("WAIVED"): "drift.waived_objects",
     "SEVERITY": "drift.severity",
@@ -120,7 +120,7 @@ def get_drift(
     souverixctl get drift edge-zone-a1 --as-of 2h
     """
     if watch:
-        options.refuse_past(selection)
+        options.reject_as_of(selection)
     target = projections.resolve_target(target, domain, "domains/")
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
@@ -284,7 +284,7 @@ def build_field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
         _build_field_row(difference, f"limit set by policy {options.short_name(difference.policy)}")
         for difference in drift.policy_drift.values
     ]
-    rows += [[name, "", "", "", coloured("UNKNOWN")] for name in drift.unknown_fields]
+    rows += [[name, "", "", "", status_cell("UNKNOWN")] for name in drift.unknown_fields]
     for waived_drift in drift.waived:
         waiver = waived_drift.waiver
         end = format_time(waiver.expire_time)
@@ -320,7 +320,7 @@ def _build_field_row(
         field = component_field(difference.component, f"configuration.{difference.field}")
         desired = _format_value(difference.desired) if difference.HasField("desired") else ""
         actual = _format_value(difference.actual) if difference.HasField("actual") else ""
-    return [field, desired, actual, word(difference, "severity"), note]
+    return [field, desired, actual, enum_cell(difference, "severity"), note]
 
 
 def _has_policy_mismatch(difference: drift_pb2.PolicyDrift) -> bool:
@@ -339,7 +339,9 @@ def _has_policy_mismatch(difference: drift_pb2.PolicyDrift) -> bool:
 
 def _format_policy_age(difference: drift_pb2.PolicyDrift) -> str:
     has_age = difference.HasField("stale_by")
-    return f"declared {format_duration(seconds_of(difference.stale_by))} ago" if has_age else ""
+    return (
+        f"declared {format_duration(duration_seconds(difference.stale_by))} ago" if has_age else ""
+    )
 
 
 def _format_value(value: Value) -> str:

@@ -29,12 +29,12 @@ from souverix.cli.output.table import Key
 from souverix.cli.requests import fill, send
 from souverix.cli.results import (
     Columns,
-    cells,
-    coloured,
+    format_row,
     note_freshness,
     present,
     present_rows,
     show_table,
+    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -158,7 +158,7 @@ def get_graph(
             "--grouped cannot be combined with --depth, --type, --kind, --direction, --limit or --watch"
         )
     if watch:
-        options.refuse_past(option_values)
+        options.reject_as_of(option_values)
         if dot or session.output.rows_only:
             raise BadInput("--watch cannot be combined with --dot, -o name or -o csv")
         _watch_vertex(session, vertex, option_values)
@@ -269,14 +269,14 @@ def get_paths(session: Session, start: str, end: str, **option_values: Any) -> N
                     "  ",
                     styled(f"{edge_source(edge)} → {edge.to}"),
                     styled(enum_field_name(edge, "type").lower(), "cyan"),
-                    coloured(edge_health(edge)),
+                    status_cell(edge_health(edge)),
                 )
         if not reply.paths:
             session.output.note(f"no path with at most {counted(option_values['depth'], 'edge')}")
 
     if session.output.rows_only:
         rows = [
-            [str(number), *cells(EDGE_COLUMNS, edge)]
+            [str(number), *format_row(EDGE_COLUMNS, edge)]
             for number, path in enumerate(reply.paths, 1)
             for edge in path.edges
         ]

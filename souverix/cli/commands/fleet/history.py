@@ -18,13 +18,13 @@ from souverix.cli.requests import fill
 from souverix.cli.results import (
     Columns,
     age,
-    cells,
-    coloured,
     exact_time,
+    format_row,
     note_freshness,
     present,
     present_rows,
     show_table,
+    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
@@ -169,7 +169,7 @@ def _show_history(
                 if event.aspect == aspect and not document.get("renewal"):
                     body = ParseDict(document, message_type(), ignore_unknown_fields=True)
                     author = body.program if aspect == aspect_names.LOCAL_EVENT else event.principal
-                    rows.append([_format_event_age(event), *cells(columns, body), author])
+                    rows.append([_format_event_age(event), *format_row(columns, body), author])
             empty_note = f"no {aspect} events recorded for this node"
             session.output.table(("SINCE", *columns, "BY"), rows, empty_note)
 
@@ -256,7 +256,7 @@ TIMELINE_COLUMNS: Columns = {
     Minor("DOMAIN"): "domain",
     "KIND": lambda event: enum_field_name(event, "kind").lower(),
     Minor("FROM"): "previous_state",
-    "STATE": lambda event: coloured(event.state),
+    "STATE": lambda event: status_cell(event.state),
     Minor("BY"): "principal",
     "MESSAGE": "text",
 }

@@ -60,7 +60,7 @@ JOBS = Resource(
             "Stop starting the job on additional nodes after this long. Default: 7d.",
             type=parse_duration,
         ),
-        option("--override-constraints REASON", options.ABOUT_OVERRIDE),
+        option("--override-constraints REASON", options.OVERRIDE_HELP),
         options.set_labels_option,
     ),
     preview=preview_job,

@@ -35,14 +35,14 @@ from souverix.cli.output.times import format_time
 from souverix.cli.results import (
     Columns,
     age,
-    coloured,
+    enum_cell,
+    flags_cell,
     labels,
-    marks,
     note_freshness,
     present,
     present_details,
     show_table,
-    word,
+    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
@@ -126,7 +126,7 @@ def _format_last_update(component: node_pb2.ComponentState) -> str:
 ROLLOUT_STEP_COLUMNS: Columns = {
     "ROLLOUT": lambda step: options.short_name(step.source),
     "REVISION": "revision",
-    "STATE": lambda step: coloured(step.state.upper()),
+    "STATE": lambda step: status_cell(step.state.upper()),
     "TARGET": brought_by,
     Minor("STARTED"): "start_time",
     "SINCE": "update_time",
@@ -188,11 +188,11 @@ def describe_node(
     """
     as_of_time = as_of["as_of_time"]
     if field:
-        options.refuse_others("--why", "name", "field")
+        options.reject_other_options("--why", "name", "field")
         _explain_field(session, node_pb2.ExplainNodeRequest(name=name, field=field))
         return
     if summary:
-        options.refuse_others("--summary", "name", "summary", "as_of_time")
+        options.reject_other_options("--summary", "name", "summary", "as_of_time")
         events = 0
     reply, node = NODES.fetch(session, name, **as_of)
     query = node_pb2.ListNodeEventsRequest(
@@ -248,16 +248,16 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
     """Shows a node's status, one topic per line."""
     actual = node.actual_state
     lines: dict[str, list[Cell]] = {
-        "node": [node.id, marks(node)],
+        "node": [node.id, flags_cell(node)],
         "domain": [node.domain],
         "labels": [labels(node) or "none"],
         "connectivity": [format_connectivity_mode(node)],
         "last seen": [format_last_seen(node)],
-        "lifecycle": [word(node.lifecycle, "phase")],
+        "lifecycle": [enum_cell(node.lifecycle, "phase")],
         "health": [format_health(node), actual.runtime.health_reason],
         "version": [_format_comparisons(_compare_versions(node))],
         "configuration": [_format_comparisons(_compare_configurations(node))],
-        "drift": [word(node.drift, "state")],
+        "drift": [enum_cell(node.drift, "state")],
         "trust score": [format_trust_score(node)],
         "as of": [f"{age(node, 'as_of_time')} ago" if node.HasField("as_of_time") else ""],
     }
@@ -339,7 +339,7 @@ def _show_software(session: Session, node: node_pb2.Node) -> None:
             item.kind,
             item.version,
             item.short_digest,
-            coloured(item.verdict),
+            status_cell(item.verdict),
             item.origin,
             item.by_node,
         ]
@@ -429,14 +429,14 @@ def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
             state = "" if desired in ("", reported) else "differs" if reported else "UNKNOWN"
             state = "differs" if path in drifting_fields else state
             source = f" by {sources.pop(path)}" if path in sources else ""
-            rows.append([f"{name} {label}", desired + source, reported, coloured(state)])
+            rows.append([f"{name} {label}", desired + source, reported, status_cell(state)])
     rows += [
         [path, f"by {source}", "", ""]
         for path, source in sorted(sources.items())
         if "configuration" in path.split(".")
     ]
     rows.append(_build_policy_row(node))
-    rows.append(["health", "", word(actual.runtime, "health"), actual.runtime.health_reason])
+    rows.append(["health", "", enum_cell(actual.runtime, "health"), actual.runtime.health_reason])
     return rows
 
 
@@ -457,7 +457,7 @@ def _build_policy_row(node: node_pb2.Node) -> list[Cell]:
         "policy",
         desired_text,
         active_text,
-        coloured("" if is_match or is_compliant else difference),
+        status_cell("" if is_match or is_compliant else difference),
     ]
 
 

@@ -18,7 +18,7 @@ from souverix.cli.documents import read_resource
 from souverix.cli.encryption import node_encryptor
 from souverix.cli.requests import (
     fill,
-    repeat_if_changed,
+    retry_on_etag_mismatch,
     send,
 )
 from souverix.cli.results import present_write
@@ -122,7 +122,7 @@ def set_desired_state(
         request.update_mask.paths[:] = paths
         return send(session, request, option_values)
 
-    reply = write() if etag else repeat_if_changed(write)
+    reply = write() if etag else retry_on_etag_mismatch(write)
     present_write(session, reply, f"desired state of {reply.node.id} set")
 
 

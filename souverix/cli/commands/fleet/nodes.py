@@ -31,12 +31,12 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
     age,
-    due,
+    enum_cell,
+    flags_cell,
+    format_due_time,
     labels,
-    marks,
     note_freshness,
     present_rows,
-    word,
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
@@ -66,10 +66,10 @@ def format_connectivity_mode(node: node_pb2.Node) -> Cell:
     """Formats the connectivity mode, or the last known mode and its age if the node's controller is unreachable."""
     connectivity = node.connectivity
     if not connectivity.HasField("unreachable_since_time"):
-        return word(connectivity.link, "mode")
+        return enum_cell(connectivity.link, "mode")
     since = age(connectivity, "unreachable_since_time")
     if connectivity.HasField("next_sync_time"):
-        return word(connectivity.last_known, "mode").append(f" as of {since} ago")
+        return enum_cell(connectivity.last_known, "mode").append(f" as of {since} ago")
     return styled(
         f"unknown {since} (was {enum_field_name(connectivity.last_known, 'mode')})", "magenta"
     )
@@ -90,7 +90,7 @@ def format_health(node: node_pb2.Node) -> Cell:
     runtime = node.actual_state.runtime
     if runtime.health and is_out_of_touch(node.connectivity):
         return f"was {enum_field_name(runtime, 'health')}"
-    return word(runtime, "health")
+    return enum_cell(runtime, "health")
 
 
 def format_trust_score(node: node_pb2.Node) -> str:
@@ -129,10 +129,10 @@ NODES = Resource(
         Minor("DRIFT"): format_drift_score,
         Minor("HEALTH"): format_health,
         Minor("SEEN"): format_last_seen,
-        "NEXT CONTACT": lambda node: due(node.connectivity, "return_eta"),
+        "NEXT CONTACT": lambda node: format_due_time(node.connectivity, "return_eta"),
         Minor("KIND"): "spec.kind",
         Minor("AS OF"): "as_of_time",
-        "FLAGS": marks,
+        "FLAGS": flags_cell,
         **reported_columns(),
         Wide("TRUST"): format_trust_score,
         Wide("LABELS"): labels,
@@ -219,7 +219,7 @@ COUNT_COLUMNS: Columns = {
 
 
 def _show_node_counts(session: Session, option_values: Mapping[str, Any]) -> None:
-    options.refuse_others(
+    options.reject_other_options(
         "--count-by", "group_by", "domain", "include_subtree", "filter", "as_of_time", "limit"
     )
     request = node_pb2.CountNodesRequest()

@@ -16,7 +16,14 @@ from souverix.cli.commands import projections
 from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
-from souverix.cli.results import Columns, coloured, due, note_freshness, present_rows, show_table
+from souverix.cli.results import (
+    Columns,
+    format_due_time,
+    note_freshness,
+    present_rows,
+    show_table,
+    status_cell,
+)
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2
@@ -32,7 +39,7 @@ def _format_counts(counts: Iterable[Any], field: str) -> Text:
     """
     parts = [
         Text(" ").join(
-            [coloured(enum_field_name(count, field) or "UNKNOWN"), Text(str(count.node_count))]
+            [status_cell(enum_field_name(count, field) or "UNKNOWN"), Text(str(count.node_count))]
         )
         for count in counts
     ]
@@ -54,7 +61,7 @@ COLUMNS: Columns = {
     Minor("SEVERITY"): "summary.drift.severity",
     "CONFLICTS": "summary.open_conflict_count",
     "AS OF": "as_of_time",
-    Minor("NEXT SYNC"): lambda domain: due(domain, "next_sync_time"),
+    Minor("NEXT SYNC"): lambda domain: format_due_time(domain, "next_sync_time"),
     # Wide columns come last, so that the numeric columns still fit on a narrow terminal.
     "CONNECTIVITY": lambda domain: _format_counts(domain.summary.modes, "mode"),
     Minor("PHASES"): lambda domain: _format_counts(domain.summary.phases, "phase"),
@@ -92,7 +99,7 @@ def get_overview(
     """
     domain = projections.resolve_target(target, domain)
     if watch:
-        options.refuse_past(selection)
+        options.reject_as_of(selection)
         _watch_overview(session, domain, selection["node_filter"])
         return
     reply = fetch_domains(session, domain, limit, **selection)

@@ -13,7 +13,7 @@ from souverix.cli.component_options import declaration_options
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.resources import NodeImpact, Resource
-from souverix.cli.results import labels, marks, present, scoped_id, word
+from souverix.cli.results import enum_cell, flags_cell, labels, present, scoped_id
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.software import declared_versions, format_versions
@@ -57,7 +57,7 @@ POLICIES = Resource(
         Minor("UPDATED BY"): "update_principal",
         Minor("CONTROLLER"): "last_controller",
         Minor("AGE"): "update_time",
-        "FLAGS": marks,
+        "FLAGS": flags_cell,
         Wide("LABELS"): labels,
     },
     spec_options=(
@@ -139,7 +139,7 @@ def get_advice(session: Session, name: str) -> None:
     domain, policy = options.short_name(name).split("/")
 
     def show() -> None:
-        row = (word(reply, "advice"), "; ".join(reply.reasons))
+        row = (enum_cell(reply, "advice"), "; ".join(reply.reasons))
         if session.output.rows_only:
             session.output.table(("POLICY", "ADVICE", "REASONS"), [(name, *row)], "")
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from souverix.cli import options
-from souverix.cli.output.times import seconds_of
+from souverix.cli.output.times import duration_seconds
 from souverix.cli.session import Session
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.formatting import counted, format_whole_duration
@@ -104,7 +104,7 @@ def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]
         yield f"plan: {verb} no nodes"
         return
     nodes = counted(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
-    yield f"plan: {verb} {nodes} in about {format_whole_duration(seconds_of(plan.estimated_duration))}"
+    yield f"plan: {verb} {nodes} in about {format_whole_duration(duration_seconds(plan.estimated_duration))}"
     for number, wave in enumerate(plan.waves, 1):
         name = f" ({wave.name})" if wave.name else ""
         yield f"  wave {number}{name}: {_describe_nodes(wave)}"

@@ -10,7 +10,7 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import fill
-from souverix.cli.results import Columns, cells, columns_of, present_rows
+from souverix.cli.results import Columns, field_columns, format_row, present_rows
 from souverix.cli.session import Session
 from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
@@ -33,7 +33,7 @@ def _format_time_remaining(replay: reconnect_pb2.Reconnect) -> str:
 
 
 COLUMNS: Columns = {
-    **columns_of("node", "domain", "state"),
+    **field_columns("node", "domain", "state"),
     Minor("STARTED"): "start_time",
     "DONE": lambda replay: str(_count_received_reports(replay)),
     "TOTAL": "reports_total",
@@ -83,7 +83,7 @@ def get_reconnects(session: Session, watch: bool, limit: int, **option_values: A
         for reconnect in fetch(0).reconnects:
             progress = (reconnect.state, reconnect.reports_staged, reconnect.reports_applied)
             if last_progress.get(reconnect.node) != progress and session.output.is_table:
-                rows.append(cells(COLUMNS, reconnect))
+                rows.append(format_row(COLUMNS, reconnect))
             elif last_progress.get(reconnect.node) != progress:
                 session.output.stream_message(reconnect)
             last_progress[reconnect.node] = progress

@@ -11,7 +11,7 @@ from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import labels, marks, present_write, scoped_id
+from souverix.cli.results import flags_cell, labels, present_write, scoped_id
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.settings.options import option
@@ -43,7 +43,7 @@ RELATIONSHIPS = Resource(
         "HEALTH": "health.state",
         "REASON": "health.reason",
         Minor("AGE"): "update_time",
-        "FLAGS": marks,
+        "FLAGS": flags_cell,
         Wide("LABELS"): labels,
     },
     filters=(

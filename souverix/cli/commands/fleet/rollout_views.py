@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from souverix.cli.results import Columns, cells, scoped_id, show_table, word
+from souverix.cli.results import Columns, enum_cell, format_row, scoped_id, show_table
 from souverix.cli.session import Session
 from souverix.client.rollouts import cut_off_notes, is_job, nodes_in, not_updated_in, updated_in
 from souverix.formatting import counted
@@ -49,7 +49,7 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     if not is_job(rollout):
         subject = f"revision {rollout.revision}" + (f" ({subject})" if subject else "")
     output.line(
-        scoped_id(rollout), subject, word(rollout, "state"), *filter(None, [rollout.reason])
+        scoped_id(rollout), subject, enum_cell(rollout, "state"), *filter(None, [rollout.reason])
     )
     if rollout.awaits_approval:
         approve_flag = "--job" if is_job(rollout) else f"--revision {rollout.revision}"
@@ -97,7 +97,7 @@ def show_rollout_details(
     output = session.output
     if report.advice:
         output.line()
-        output.line(word(report, "advice"), "; ".join(report.reasons))
+        output.line(enum_cell(report, "advice"), "; ".join(report.reasons))
     if len(report.domains) > 1:
         output.line()
         _show_domains(session, report.domains, limit)
@@ -126,7 +126,7 @@ def _show_domains(
     for budget in domains:
         depth = depths[budget.domain] = depths.get(budget.parent, -1) + 1
         if budget.domain in visible_domains:
-            rows.append(("  " * depth + budget.domain, *cells(DOMAIN_COLUMNS, budget)[1:]))
+            rows.append(("  " * depth + budget.domain, *format_row(DOMAIN_COLUMNS, budget)[1:]))
     session.output.table(tuple(DOMAIN_COLUMNS), rows, "")
 
 

@@ -29,13 +29,13 @@ from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
     cell,
-    coloured,
-    columns_of,
+    field_columns,
     labels,
     present,
     present_write,
     scoped_id,
     show_table,
+    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
@@ -61,7 +61,7 @@ _Request = TypeVar("_Request")
 
 
 def _format_verdict_state(verdict: Any) -> Cell:
-    return coloured(enum_field_name(verdict, "state") or "not verified yet")
+    return status_cell(enum_field_name(verdict, "state") or "not verified yet")
 
 
 def _format_satisfied_requirements(artifact: artifact_pb2.Artifact) -> str:
@@ -97,7 +97,7 @@ ARTIFACTS = Resource(
     example="region-a/rempart-1-4-7",
     columns={
         "ARTIFACT": scoped_id,
-        **columns_of("spec.kind", "spec.component", "spec.version"),
+        **field_columns("spec.kind", "spec.component", "spec.version"),
         "STATE": lambda artifact: _format_verdict_state(artifact.verdict),
         "SATISFIES": _format_satisfied_requirements,
         Minor("SIGNED BY"): _format_signers,
@@ -111,9 +111,9 @@ ARTIFACTS = Resource(
     ),
     spec_options=(irreversible_reason_option,),
 )
-FINDING_COLUMNS = columns_of("evidence", "valid", "reason", "signer", "proves", "message")
+FINDING_COLUMNS = field_columns("evidence", "valid", "reason", "signer", "proves", "message")
 UNVERIFIED_NODE_COLUMNS = {
-    **columns_of("node", "domain", "component", "version", "verdict"),
+    **field_columns("node", "domain", "component", "version", "verdict"),
     "ARTIFACT": lambda node: _format_verdict_state(node) if node.artifact else "",
     "REASON": "reason",
 }

@@ -7,7 +7,14 @@ from typing import Any
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.results import Columns, age, columns_of, due, note_freshness, show_table
+from souverix.cli.results import (
+    Columns,
+    age,
+    field_columns,
+    format_due_time,
+    note_freshness,
+    show_table,
+)
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.client.vulnerabilities import (
@@ -41,12 +48,12 @@ def _format_node_counts(vulnerability: vulnerability_pb2.Vulnerability) -> str:
 
 
 def _format_reason(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
-    end = due(finding.suppression, "expire_time")
+    end = format_due_time(finding.suppression, "expire_time")
     return why_of(finding) + (end and f", expires {end}")
 
 
 VULNERABILITY_COLUMNS: Columns = {
-    **columns_of("id", "severity", "exposure"),
+    **field_columns("id", "severity", "exposure"),
     "NODES": _format_node_counts,
     "FOUND IN": places_of,
     "PACKAGES": packages_of,
@@ -60,7 +67,7 @@ VULNERABILITY_COLUMNS: Columns = {
 FINDING_COLUMNS: Columns = {
     "PACKAGE": lambda finding: package_in(finding.purl),
     "FOUND IN": place_of,
-    **columns_of("exposure", "nodes"),
+    **field_columns("exposure", "nodes"),
     "FIXED IN": fix_of,
     "REASON": _format_reason,
     "ARTIFACT": lambda finding: options.short_name(finding.artifact),

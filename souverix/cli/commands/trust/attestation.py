@@ -11,10 +11,18 @@ from typing import Any
 
 from souverix.cli import options, verbs
 from souverix.cli.editing import add_edit
-from souverix.cli.output.times import parse_duration, seconds_of
+from souverix.cli.output.times import duration_seconds, parse_duration
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, age, columns_of, present, present_write, show_table, word
+from souverix.cli.results import (
+    Columns,
+    age,
+    enum_cell,
+    field_columns,
+    present,
+    present_write,
+    show_table,
+)
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError, WaitedTooLong
 from souverix.formatting import enum_field_name
@@ -33,7 +41,7 @@ REGISTERS = (
 FINDING_COLUMNS = {
     "REGISTER": "register",
     "PROBLEM": "reason",
-    **columns_of("measured", "expected"),
+    **field_columns("measured", "expected"),
 }
 
 
@@ -47,7 +55,7 @@ UPDATE_COLUMNS: Columns = {
     "UPDATE TO": lambda update: (
         f"{update.component} {update.version or update.config_hash}".strip()
     ),
-    **columns_of("artifact"),
+    **field_columns("artifact"),
     "SENT": "send_time",
     "ACCEPTED": "accept_time",
     "CHANGES": _format_changes,
@@ -80,7 +88,7 @@ def attest(session: Session, name: str, wait: bool, **option_values: Any) -> Non
     """
     reply = send(session, attestation_pb2.AttestNodeRequest(name=name), option_values)
     if wait and not option_values["validate_only"]:
-        timeout_s = seconds_of(option_values["wait_timeout"])
+        timeout_s = duration_seconds(option_values["wait_timeout"])
         _wait_for_attestation(session, name, reply.trigger_time.ToNanoseconds(), timeout_s)
     else:
         present_write(
@@ -307,7 +315,7 @@ def _show_attestation(session: Session, attestation: attestation_pb2.Attestation
     if entry.HasField("last_verified_time"):
         verified_text = f"verified {age(entry, 'last_verified_time')} ago"
     state_age = f"for {age(entry, 'transition_time')}"
-    output.line(word(entry, "state"), entry.reason, state_age, verified_text)
+    output.line(enum_cell(entry, "state"), entry.reason, state_age, verified_text)
     if entry.measurements_digest:
         output.line(f"measurements {entry.measurements_digest}")
     for finding in entry.findings:

@@ -16,7 +16,7 @@ from souverix.cli.commands.trust.endorsement_csv import EndorsementKeyFile, Endo
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import present, scoped_id, warn_of_writes
+from souverix.cli.results import present, scoped_id, warn_about_writes
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.formatting import counted
@@ -118,7 +118,7 @@ def import_keys(
             batch for batch, reply in pairs if reply.changed_count or option_values["durable_at"]
         ]
         # The reply to a retried request has no count, so report the count from the validation pass.
-        warn_of_writes(
+        warn_about_writes(
             session,
             [
                 response.receipt

@@ -24,10 +24,10 @@ from souverix.cli.commands.trust.authority_files import (
     read_passphrase_file,
 )
 from souverix.cli.global_options import Format
-from souverix.cli.output.times import format_time, seconds_of, time_ago
+from souverix.cli.output.times import duration_seconds, format_time, time_ago
 from souverix.cli.renewal import follow_rotations
 from souverix.cli.requests import fill, send
-from souverix.cli.results import columns_of, present, present_write, show_table
+from souverix.cli.results import field_columns, present, present_write, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.client import Context, Refused, WaitedTooLong
 from souverix.client.contexts import ContextsFile
@@ -341,7 +341,7 @@ def _wait_for_csr(
 
 def _poll_until_timeout(timeout: Duration) -> Iterator[None]:
     """Yields immediately, and then once per polling interval until the timeout expires."""
-    deadline_s = time.monotonic() + seconds_of(timeout)
+    deadline_s = time.monotonic() + duration_seconds(timeout)
     yield
     while time.monotonic() < deadline_s:
         time.sleep(POLL_INTERVAL_S)
@@ -400,7 +400,7 @@ def _show_rotation(session: Session, rotation: Rotation) -> None:
 
 def _show_stragglers(session: Session, rotation: Rotation) -> None:
     stragglers, count = rotation.stragglers.listed, rotation.stragglers.count
-    columns = columns_of("domain", "principal", "state", "reason")
+    columns = field_columns("domain", "principal", "state", "reason")
     # Only controllers report after a rotation has finished. The audit log lists any other stragglers.
     is_running = rotation.state.phase in _NEXT_STEPS
     empty_note = (

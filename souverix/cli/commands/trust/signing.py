@@ -18,7 +18,7 @@ from souverix.cli.commands.supply.artifacts import POLICIES
 from souverix.cli.commands.supply.payloads import compute_file_digest
 from souverix.cli.commands.trust.authority_files import read_passphrase_file
 from souverix.cli.commands.trust.key_files import load_private_key
-from souverix.cli.requests import repeat_if_changed
+from souverix.cli.requests import retry_on_etag_mismatch
 from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
@@ -239,7 +239,7 @@ def publish_pins(session: Session, file: Path, domain: str, **option_values: Any
         return POLICIES.update(session, changed, ["spec.pin_successions"], option_values)
 
     outcome = f"generation {pins.generation} of pin set {pins.name} published in {domain}"
-    present_write(session, repeat_if_changed(add_succession), outcome)
+    present_write(session, retry_on_etag_mismatch(add_succession), outcome)
 
 
 def _parse_file(path: Path, parse: Callable[[bytes], T]) -> T:

@@ -28,7 +28,7 @@ from federation.events.aspects import AUDIT, INVENTORY
 from federation.events.identifiers import Key
 from federation.state import applied
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.output.times import day_of
+from souverix.cli.output.times import parse_day
 from souverix.v1 import (
     access_pb2,
     artifact_pb2,
@@ -129,7 +129,7 @@ async def test_a_mistyped_policy_is_no_all_clear(top: Controller) -> None:
 
 
 def test_a_weekday_is_the_last_one_before_today() -> None:
-    start, end = (each.ToDatetime(UTC) for each in day_of("Tuesday"))
+    start, end = (each.ToDatetime(UTC) for each in parse_day("Tuesday"))
     assert (start.weekday(), end - start) == (1, timedelta(days=1))
     assert timedelta() <= datetime.now(UTC) - end < timedelta(days=7, minutes=1)
 

@@ -18,7 +18,7 @@ from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.table import Wide
-from souverix.cli.results import cells
+from souverix.cli.results import format_row
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.components import running_app
 from tests.examples import examples
@@ -82,7 +82,7 @@ def test_the_columns_give_the_values_and_the_table_of_whole_nodes(
             basic = node_pb2.Node()
             fill_basic(basic, node_id, summary, CutOff(follower.state, now_ms, unknown))
             assert [values(MessageToDict(basic))] == basic_values([whole[node_id]])
-            assert cells(TABLE, basic) == cells(TABLE, whole[node_id])
+            assert format_row(TABLE, basic) == format_row(TABLE, whole[node_id])
 
 
 async def test_a_list_shows_changes_that_the_columns_do_not_have_yet(
