@@ -25,8 +25,8 @@ class Blobs(dict[str, bytes]):
     def add(self, media_type: str, content: bytes | Mapping[str, Any]) -> Descriptor:
         """Adds a blob, or a JSON document."""
         data = content if isinstance(content, bytes) else json.dumps(content).encode()
-        self[oci.digest_of(data)] = data
-        return {"mediaType": media_type, "digest": oci.digest_of(data), "size": len(data)}
+        self[oci.compute_digest(data)] = data
+        return {"mediaType": media_type, "digest": oci.compute_digest(data), "size": len(data)}
 
     def manifest(
         self,
@@ -38,7 +38,7 @@ class Blobs(dict[str, bytes]):
         """Adds an image for one platform."""
         manifest_type, config_type, layer_type = types
         platform = {"os": "linux", "architecture": architecture}
-        rootfs = {"type": "layers", "diff_ids": [oci.digest_of(each) for each in layers]}
+        rootfs = {"type": "layers", "diff_ids": [oci.compute_digest(each) for each in layers]}
         config = {**platform, "rootfs": rootfs, "config": {"Cmd": list(command)}}
         manifest = {
             "schemaVersion": 2,
@@ -55,4 +55,4 @@ class Blobs(dict[str, bytes]):
 
     def image(self, digest: str, architecture: str) -> oci.Image:
         """The image for one platform."""
-        return oci.image_for(digest, architecture, self.__getitem__)
+        return oci.resolve_image(digest, architecture, self.__getitem__)

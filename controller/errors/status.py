@@ -29,7 +29,7 @@ from controller.errors.exceptions import (
 from controller.eventlog.errors import CommitTooLarge, LogCorrupt, LogError
 from controller.fleet.enrollment.errors import CertificateRequestRejected, EnrollmentRejected
 from federation import errors as core
-from souverix.formats.bundle.errors import BundleRefused
+from souverix.formats.bundle.errors import InvalidBundle
 from souverix.payloads.errors import PayloadError
 from souverix.trust.errors import KeyUnavailable
 
@@ -94,7 +94,7 @@ def error_to_status(error: BaseException) -> status_pb2.Status:
         )
     if isinstance(error, WriteOutcomeUnknown):
         return _build_status(Code.UNAVAILABLE, OUTCOME_UNKNOWN, str(error), {}, DEFAULT_RETRY_MS)
-    if isinstance(error, BundleRefused):
+    if isinstance(error, InvalidBundle):
         return _build_status(
             Code.INVALID_ARGUMENT, error.reason.value, f"bundle rejected: {error}", {}
         )

@@ -45,7 +45,7 @@ from souverix.formats.backup.layout import (
     ORIGIN_LABEL,
     ORIGIN_PROOF,
     TRUST_BUNDLE,
-    BackupRefused,
+    InvalidBackup,
 )
 from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import request_text
@@ -124,7 +124,7 @@ def join_as_replica(
                 reader = BackupReader(file, key)
                 offline_recipient = None if answer is None else request.recipient_public_key
                 _install(reader, token, installation, log, offline_recipient)
-            except (BackupRefused, DecodeError, LogError, BlobStoreError, PayloadError) as error:
+            except (InvalidBackup, DecodeError, LogError, BlobStoreError, PayloadError) as error:
                 raise JoinRefused(
                     f"failed to install the data from the leader's answer: {error}"
                 ) from error

@@ -9,7 +9,7 @@ from federation.events.aspects import GENESIS, ROOT_SUCCESSION
 from federation.events.identifiers import Key
 from federation.rules.root_succession import ROOT_UNKNOWN, root_keys_in_chain
 from federation.state.state import FederationState
-from souverix.formats.bundle.root_chain import RootFileRefused, read_chain
+from souverix.formats.bundle.root_chain import InvalidRootFile, read_chain
 from souverix.v1 import signing_key_pb2
 
 _ADVICE = (
@@ -27,7 +27,7 @@ def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession
         chain = read_chain(Path(path).read_bytes()).successions
     except OSError as error:
         raise ConfigError(f"failed to read trust.root_chain {path}: {error.strerror}") from error
-    except RootFileRefused as error:
+    except InvalidRootFile as error:
         raise ConfigError(f"trust.root_chain {path}: {error}") from error
     if bytes.fromhex(trust.root_public_key) not in root_keys_in_chain(chain):
         raise ConfigError(

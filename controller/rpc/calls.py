@@ -38,7 +38,7 @@ from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
 from federation.errors import FederationError
-from souverix.formats.bundle.errors import BundleRefused
+from souverix.formats.bundle.errors import InvalidBundle
 from souverix.telemetry.context import current, of_metadata
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.principals import is_principal
@@ -109,7 +109,7 @@ def _parse_principal(claimed: str | bytes) -> str:
 
 
 #: An error caused by the request or its caller, as opposed to the controller's load, links or event log.
-RequestRejection = FederationError | ServiceError | BundleRefused
+RequestRejection = FederationError | ServiceError | InvalidBundle
 
 _REJECTION_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
@@ -121,7 +121,7 @@ _REJECTION_CODES = (
 
 def as_rejection(error: Exception) -> RequestRejection | None:
     """Returns `error` if it was caused by the request or its caller, and None otherwise."""
-    if isinstance(error, (FederationError, BundleRefused)):
+    if isinstance(error, (FederationError, InvalidBundle)):
         return error
     return error if isinstance(error, ServiceError) and error.code in _REJECTION_CODES else None
 

@@ -1,1 +1,1 @@
-"""The files that programs exchange: bundles, backups, container images and their signatures."""
+"""File formats shared by the Souverix binaries: bundles, backups, data directories and container images."""

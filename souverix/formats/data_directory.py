@@ -1,7 +1,7 @@
-"""The format version of a controller's data directory, and of an agent's or relay's state directory.
+"""Format versions of controller data directories and of agent and relay state directories.
 
-The version is in a plain file, so that it can be checked before anything else is opened. Even opening a database can
-change it, and a directory that is refused must stay as it is.
+The version is stored in a plain file so that it can be checked before anything else is opened. Even opening a database
+can modify it, and a rejected directory must remain unchanged.
 """
 
 from __future__ import annotations
@@ -16,37 +16,37 @@ FORMAT_FILE = "format"
 
 
 class UnsupportedFormat(Exception):
-    """This build cannot use a directory. The message says what to do."""
+    """The directory has a format that this build does not support."""
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryFormat:
     """The format of one kind of directory."""
 
-    #: Changes only when a build can no longer use the directories of its predecessor, or the other way round.
+    #: Incremented only for changes that break backward or forward compatibility.
     version: int
-    #: Entries that are only created after `mark`. Without a format file, they are from before formats had versions.
+    #: Files that are created only after `mark`. If one exists without a format file, the directory is unversioned.
     data_files: tuple[str, ...]
-    #: What to do after moving a refused directory away: the end of a sentence.
+    #: How to start over. Completes the sentence "move the directory away and ...".
     start_over: str
 
     def check(self, directory: Path) -> None:
-        """Accepts a directory that has this format, holds no data yet, or does not exist. Writes nothing.
+        """Checks that a directory has this format, contains no data yet, or does not exist. Does not modify it.
 
-        Raises `UnsupportedFormat` for any other, and `OSError`.
+        Raises `UnsupportedFormat` otherwise, or `OSError`.
         """
-        # In this order, because another process may mark the directory and create its data meanwhile.
+        # Look for data before reading the version, because another process may be initializing the directory.
         has_data = any((directory / name).exists() for name in self.data_files)
         try:
-            found = _read_version(directory / FORMAT_FILE)
+            version = _read_version(directory / FORMAT_FILE)
         except (FileNotFoundError, NotADirectoryError):
             if not has_data:
                 return
             problem = "was written by a pre-release build whose data this build cannot read"
         else:
-            if found == self.version:
+            if version == self.version:
                 return
-            name = "an unknown format" if found is None else f"format {found}"
+            name = "an unknown format" if version is None else f"format {version}"
             problem = f"has {name}, but this build reads format {self.version}"
         raise UnsupportedFormat(
             f"{directory} {problem}; nothing was changed. Run the build that wrote it, or move the directory away and "
@@ -60,7 +60,7 @@ class DirectoryFormat:
 
 
 def _read_version(file: Path) -> int | None:
-    """Follows no link and waits for no pipe, because root also reads the directories of less trusted users."""
+    """Reads the version without following symlinks or blocking on a FIFO, because root reads other users' files."""
     descriptor = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         content = os.read(descriptor, 16).strip()

@@ -1,1 +1,1 @@
-"""The manifest of a release, `souverix.toml` (docs/reference/updaters.md). Nothing here imports protobuf or asyncio."""
+"""The release manifest, `souverix.toml` (docs/reference/updaters.md). Imports neither protobuf nor asyncio."""

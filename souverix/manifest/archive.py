@@ -1,4 +1,4 @@
-"""Reads the manifest and its templates from the archive of a release, without unpacking it."""
+"""Reads the manifest and templates from a release archive without unpacking it."""
 
 from __future__ import annotations
 
@@ -13,41 +13,42 @@ from souverix.manifest.declaration import Manifest, parse_manifest
 from souverix.settings.config_files import MANIFEST_FILE
 
 MAX_TEXT_BYTES: Final = 256 * 1024
-"""Of the manifest, and of all its templates together: as much as a configuration."""
+"""Size limit for the manifest, and for all templates combined. Matches the configuration size limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReleaseFiles:
-    """A manifest, and the text of its templates by the paths of their files."""
+    """A release manifest and its templates, keyed by output file path."""
 
     manifest: Manifest = field(default_factory=Manifest)
     templates: dict[str, str] = field(default_factory=dict)
 
 
 def read_archive(file: IO[bytes]) -> ReleaseFiles | None:
-    """Reads a tar archive, plain or compressed by gzip, bzip2 or xz. None: it is none, or has no manifest.
+    """Reads the manifest and templates from a tar archive, optionally compressed with gzip, bzip2 or xz.
 
-    Raises ValueError if the archive, its manifest or a template is unusable, and OSError.
+    Returns None if the file is not a tar archive or has no manifest. Raises ValueError if the archive, manifest or a
+    template is invalid, or OSError.
     """
     try:
         if not tarfile.is_tarfile(file):
             return None
-        text = _texts(file, {MANIFEST_FILE}).get(MANIFEST_FILE)
+        text = _read_text_files(file, {MANIFEST_FILE}).get(MANIFEST_FILE)
         if text is None:
             return None
         manifest = parse_manifest(text)
-        sources = {path: each.template for path, each in manifest.files.items() if each.template}
-        texts = _texts(file, {*sources.values()}) if sources else {}
+        sources = {path: spec.template for path, spec in manifest.files.items() if spec.template}
+        texts = _read_text_files(file, {*sources.values()}) if sources else {}
     except (tarfile.TarError, EOFError, zlib.error, lzma.LZMAError) as error:
-        raise ValueError(f"the archive is damaged: {error}") from error
+        raise ValueError(f"the archive is corrupt: {error}") from error
     if missing := sorted({*sources.values()} - {*texts}):
         raise ValueError(f"{MANIFEST_FILE}: the template {missing[0]} is not in the archive")
     templates = {path: texts[source] for path, source in sources.items()}
     return ReleaseFiles(manifest=manifest, templates=templates)
 
 
-def _texts(file: IO[bytes], names: Collection[str]) -> dict[str, str]:
-    """Of a name that is there twice, the last counts, as for `tar`."""
+def _read_text_files(file: IO[bytes], names: Collection[str]) -> dict[str, str]:
+    """Reads the named text files from an archive. As with `tar`, the last of several entries with one name wins."""
     texts, size_bytes = {}, 0
     file.seek(0)
     with tarfile.open(fileobj=file) as archive:
@@ -58,12 +59,15 @@ def _texts(file: IO[bytes], names: Collection[str]) -> dict[str, str]:
                 continue
             size_bytes += member.size
             if size_bytes > MAX_TEXT_BYTES:
-                raise ValueError(f"with {name}, the text is larger than {MAX_TEXT_BYTES} bytes")
+                raise ValueError(
+                    f"{name} exceeds the size limit: the manifest, and all templates combined, may each "
+                    f"have {MAX_TEXT_BYTES} bytes"
+                )
             content = archive.extractfile(member) if member.isreg() else None
             if content is None:
                 raise ValueError(f"{name} must be a regular file in the archive")
             try:
                 texts[name] = content.read().decode()
             except UnicodeDecodeError as error:
-                raise ValueError(f"{name} must be text in UTF-8") from error
+                raise ValueError(f"{name} must be UTF-8 text") from error
     return texts

@@ -1,4 +1,4 @@
-"""What a manifest can say, and which templates a component gets from its release and its configuration."""
+"""The release manifest schema, and the rules for merging release templates with policy templates."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from souverix.settings.declaration import Rule, from_table, max_entries
 
 _NAME = r"[A-Za-z0-9_][A-Za-z0-9._@+-]{0,99}"
 
-# A path can reach a shell by a pattern in the release's commands. Hidden files are those of updaters.
+# Paths must be shell-safe, because a glob in a release command can expand to them. Dotfiles are reserved for updaters.
 _PATH = Rule(
-    "a relative path of at most 8 names of letters, digits and ._@+-, each beginning with a letter, digit or _",
+    "a relative path of at most 8 segments that contain only letters, digits and ._@+- and start "
+    "with a letter, digit or _",
     re.compile(rf"{_NAME}(/{_NAME}){{0,7}}").fullmatch,
 )
 
 _Path = Annotated[str, _PATH]
-_Account = Annotated[str, Rule("a name or a number", re.compile(_NAME).fullmatch)]
+_Account = Annotated[str, Rule("a name or a numeric ID", re.compile(_NAME).fullmatch)]
 _Mode = Annotated[
     str,
     Rule(
-        'a mode such as "0640", not executable and not writable by all',
+        'a mode such as "0640" that is neither executable nor world-writable',
         re.compile(r"0?[46][046][04]").fullmatch,
     ),
 ]
@@ -36,40 +37,41 @@ _Mode = Annotated[
 class FileDeclaration:
     """One configuration file."""
 
-    #: The path of its template in the archive. Empty: the file exists only if a policy gives the template.
+    #: The template's path in the archive. If empty, the file exists only when a policy provides a template.
     template: _Path = ""
-    #: Empty: that of the file that it replaces, or else 0644.
+    #: Defaults to the mode of the file being replaced, or 0644 for a new file.
     mode: _Mode = ""
-    #: Empty: those of the file that it replaces, or else of the updating process.
+    #: Default to the owner and group of the file being replaced, or to those of the updater service for a new file.
     owner: _Account = ""
     group: _Account = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """What a release says about itself."""
+    """The contents of a release's `souverix.toml`."""
 
-    #: The name under which a declaration may add it, and with which updater. Empty: it cannot be added.
+    #: The component name and updater to use when the desired state adds this release as a new application. If empty,
+    #: the release cannot be added that way.
     component: str = ""
     updater: str = ""
-    #: The updater's variables, if a declaration has added it.
+    #: The updater's environment variables. Used only for applications added by the desired state.
     environment: Environment = field(default_factory=dict)
-    #: The path in the archive of a program that can postpone changes, if a declaration has added it. Empty: none.
+    #: Optional archive path of a hook that can postpone changes. Used only for applications added by the desired state.
     before_change: _Path = ""
-    #: A shell command that fails if the new files are wrong. Empty: none.
+    #: Optional shell command that fails if the new configuration files are invalid.
     validate: Command = ""
-    #: A shell command that makes the component read its files again. Empty: it is restarted.
+    #: Shell command that makes the component reload its files. If empty, the component is restarted instead.
     reload: Command = ""
-    #: Patterns of the paths for which a policy may give the template.
+    #: Glob patterns of the paths for which a policy may provide a template.
     policy_files: Annotated[tuple[str, ...], max_entries(MAX_FILES)] = ()
-    #: By their paths in the component's configuration directory.
+    #: Keyed by path, relative to the component's configuration directory.
     files: Annotated[dict[_Path, FileDeclaration], max_entries(MAX_FILES)] = field(
         default_factory=dict
     )
 
 
 def parse_manifest(text: str) -> Manifest:
-    """Returns the manifest in a text. Raises ValueError."""
+    """Parses a TOML manifest. Raises ValueError."""
     try:
         return from_table(Manifest, tomllib.loads(text))
     except (ValueError, RecursionError) as error:
@@ -77,43 +79,50 @@ def parse_manifest(text: str) -> Manifest:
 
 
 def split_configuration(configuration: Mapping[str, Any]) -> tuple[dict[str, str], dict[str, Any]]:
-    """Returns the templates of a configuration by path, and its other values. Raises ValueError.
+    """Splits a configuration into its templates, keyed by path, and its other values. Raises ValueError.
 
-    A template that is null counts as absent.
+    Null templates are ignored.
     """
     values = dict(configuration)
-    declared = values.pop(FILES_KEY, None)
-    if not isinstance(declared, dict | None):
-        raise ValueError(f"{FILES_KEY} must be an object: the template of each file, by its path")
-    templates = {path: text for path, text in (declared or {}).items() if text is not None}
+    files = values.pop(FILES_KEY, None)
+    if not isinstance(files, dict | None):
+        raise ValueError(f"{FILES_KEY} must be an object that maps file paths to templates")
+    templates = {path: text for path, text in (files or {}).items() if text is not None}
     for path, text in templates.items():
         if not _PATH.accepts(path):
             raise ValueError(f"{FILES_KEY}: {path!r:.80} must be {_PATH.expected}")
         if not isinstance(text, str):
-            raise ValueError(f"{FILES_KEY}: the template of {path} must be text")
-    return merged_templates({}, templates, None), values
+            raise ValueError(f"{FILES_KEY}: the template for {path} must be a string")
+    return merge_templates({}, templates, None), values
 
 
-def merged_templates(
-    of_release: Mapping[str, str], of_policy: Mapping[str, str], allowed: Sequence[str] | None
+def merge_templates(
+    release_templates: Mapping[str, str],
+    policy_templates: Mapping[str, str],
+    allowed_patterns: Sequence[str] | None,
 ) -> dict[str, str]:
-    """Returns all templates of a component, by path. Those of the policy win. Raises ValueError.
+    """Returns all of a component's templates by path. Policy templates take precedence. Raises ValueError.
 
-    `allowed` are the patterns of `policy_files`. None: the policy may give any file.
+    `allowed_patterns` contains the `policy_files` patterns, or is None if the policy may provide any file.
     """
-    for path in of_policy:
-        if allowed is not None and not any(_matches(path, each) for each in allowed):
+    for path in policy_templates:
+        if allowed_patterns is not None and not any(
+            _matches(path, pattern) for pattern in allowed_patterns
+        ):
             raise ValueError(
-                f"a policy may not give the file {path}: add it to policy_files, in the release or on the node"
+                f"policies are not allowed to set file {path}; add it to policy_files in the release "
+                "or on the node"
             )
-    templates = {**of_release, **of_policy}
+    templates = {**release_templates, **policy_templates}
     if len(templates) > MAX_FILES:
-        raise ValueError(f"there are {len(templates)} files, and a component can have {MAX_FILES}")
+        raise ValueError(
+            f"too many configuration files ({len(templates)}, limit {MAX_FILES} per component)"
+        )
     for path in templates:
         if path.rpartition("/")[2] == MANIFEST_FILE:
-            raise ValueError(f"{path}: only a release has a manifest; choose another name")
+            raise ValueError(f"{path}: this file name is reserved for the release manifest")
         if any(other.startswith(f"{path}/") for other in templates):
-            raise ValueError(f"{path} is declared as a file and as a directory: rename one")
+            raise ValueError(f"{path} is declared as both a file and a directory")
     return templates
 
 

@@ -21,7 +21,7 @@ from controller.features.backup.restoring import (
 )
 from controller.replica.blobs import BlobStoreError
 from souverix.formats.backup.keys import read_key
-from souverix.formats.backup.layout import BackupRefused
+from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.errors import PayloadError
 from souverix.trust.errors import TrustError
@@ -29,7 +29,7 @@ from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey
 
 #: What can go wrong with a backup, its key, the configuration, or the disks. Each message says what to do.
 _ERRORS = (
-    BackupRefused, RestoreRefused, ConfigError, LogError, TrustError, BlobStoreError, PayloadError, OSError,
+    InvalidBackup, RestoreRefused, ConfigError, LogError, TrustError, BlobStoreError, PayloadError, OSError,
 )  # fmt: skip
 
 file_argument = click.argument("file", type=click.Path(path_type=Path))

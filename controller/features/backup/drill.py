@@ -16,15 +16,15 @@ from controller.eventlog.archive.segment import SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt
 from controller.features.backup.restoring import Progress, check, restore, restore_moves
 from controller.replica.configured_log import open_log
-from souverix.formats.backup.layout import BackupRefused
+from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 
 
 async def rehearse(reader: BackupReader, directory: Path, progress: Progress) -> None:
-    """Restores a backup below a directory, which needs room for it. Raises what `restore` raises, `BackupRefused`."""
+    """Restores a backup below a directory, which needs room for it. Raises what `restore` raises, `InvalidBackup`."""
     configuration = check(reader, progress)
     if configuration is None:
-        raise BackupRefused("the backup has no configuration")
+        raise InvalidBackup("the backup has no configuration")
     with tempfile.TemporaryDirectory(dir=directory, prefix="drill-") as scratch:
         scratch_dir = Path(scratch)
         file = scratch_dir / "controller.toml"

@@ -25,7 +25,7 @@ from controller.eventlog.port import EMPTY_HASH, Head
 from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
-from souverix.formats.backup.encryption import encryptor
+from souverix.formats.backup.encryption import create_encryptor
 from souverix.formats.backup.keys import format_recipient, parse_recipient
 from souverix.formats.backup.layout import BLOBS, FILES, FORMAT_VERSION, LOG, OWNERS, PAYLOADS
 from souverix.formats.backup.writer import BackupWriter
@@ -132,7 +132,7 @@ class BackupMaker:
                     yield piece
                 return
             readers = (self._recipient, self.key.public_key().public_bytes_raw())
-            with closing(encryptor(readers)) as stream:
+            with closing(create_encryptor(readers)) as stream:
                 async for piece in pieces:
                     for start in range(0, len(piece), PIECE_BYTES):
                         yield stream.update(piece[start : start + PIECE_BYTES])

@@ -40,7 +40,7 @@ from souverix.formats.backup.layout import (
     OWNERS,
     PAYLOADS,
 )
-from souverix.formats.backup.reader import BackupReader, Member
+from souverix.formats.backup.reader import BackupMember, BackupReader
 from souverix.payloads.files import ARRIVING, KEPT, PayloadStore, on_disk
 from souverix.trust.durable_files import write_durably
 from souverix.v1.backup_pb2 import Backup
@@ -175,7 +175,7 @@ class _Restore:
         ]
         return self._restored
 
-    async def _put(self, member: Member) -> None:
+    async def _put(self, member: BackupMember) -> None:
         name = member.name
         if name.startswith(LOG):
             await asyncio.to_thread(self._archive.add, member.content(MAX_SEGMENT_BYTES))
@@ -191,7 +191,7 @@ class _Restore:
             if named_file is not None:
                 self._put_file(named_file, member.content(MAX_FILE_BYTES))
 
-    def _put_payload(self, digest: str, member: Member) -> None:
+    def _put_payload(self, digest: str, member: BackupMember) -> None:
         stored_payload = self._payloads.stat(digest)
         if stored_payload is not None and stored_payload.place != ARRIVING:
             return

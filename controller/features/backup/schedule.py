@@ -33,8 +33,8 @@ from controller.scheduling.steady_clock import utc_now
 from controller.scheduling.tasks import open_in_thread
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
-from souverix.formats.backup.keys import key_file
-from souverix.formats.backup.layout import ENCRYPTED, PLAIN, TIME_FORMAT, file_name
+from souverix.formats.backup.keys import format_key_file
+from souverix.formats.backup.layout import ENCRYPTED_SUFFIX, PLAIN_SUFFIX, TIME_FORMAT, file_name
 from souverix.trust.durable_files import sync_directory
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import EncryptionKey
@@ -234,7 +234,7 @@ class BackupSchedule:
         arguments = ["restore-drill", str(path), "--in", str(self._scratch)]
         if key is not None:
             arguments += ["--key-file", "-"]
-        secret = key_file(key) if key is not None else b""
+        secret = format_key_file(key) if key is not None else b""
         try:
             await run_module("controller.main", *arguments, stdin=secret)
         except ChildFailed as error:
@@ -248,7 +248,9 @@ class BackupSchedule:
     def _tested(self, series: _Series) -> list[Path]:
         """Returns the backups that were restored on trial, the oldest first."""
         paths = self._files(series)
-        return sorted(path for path in paths if path.name.endswith((PLAIN, ENCRYPTED)))
+        return sorted(
+            path for path in paths if path.name.endswith((PLAIN_SUFFIX, ENCRYPTED_SUFFIX))
+        )
 
     def _newest(self, series: _Series) -> float | None:
         """Returns when the newest of them was begun, in seconds since the epoch. Ignores times in the future."""

@@ -45,9 +45,9 @@ from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, restricting_domain
 from federation.sync.grants import GrantRejected
 from federation.sync.link_scope import LinkScope
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import AUDITORS
-from souverix.formats.bundle.reader import unverified_grant
+from souverix.formats.bundle.reader import read_unverified_grant
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
 from souverix.internal.v1 import bundle_pb2
@@ -211,8 +211,8 @@ class BundleMethods(ServicePart):
                         yield controller_pb2.ImportBundleResponse(progress=progress)
                     with contextlib.nullcontext() if check_only else partial_write("the import"):
                         imported = running.result()
-                except BundleRefused as error:
-                    if error.reason is Reason.KEY_UNKNOWN:
+                except InvalidBundle as error:
+                    if error.reason is BundleErrorReason.KEY_UNKNOWN:
                         await self._check_grant(Path(file.name), error, check_only=check_only)
                     raise
                 finally:
@@ -224,16 +224,16 @@ class BundleMethods(ServicePart):
                 await self._take_feeds(imported.exporter, importer.feed_packs)
             yield controller_pb2.ImportBundleResponse(result=imported)
 
-    async def _check_grant(self, path: Path, unknown: BundleRefused, *, check_only: bool) -> None:
+    async def _check_grant(self, path: Path, unknown: InvalidBundle, *, check_only: bool) -> None:
         """Raises a more helpful error than `unknown` if the bundle has a grant, and keeps the grant if it is valid."""
         with await open_in_thread(path, "rb") as file:
-            signed = await asyncio.to_thread(unverified_grant, file, self._private)
+            signed = await asyncio.to_thread(read_unverified_grant, file, self._private)
         if not signed.runs:
             return
         try:
             grant = self._links.grants.verify(signed)
         except GrantRejected as error:
-            raise BundleRefused(unknown.reason, f"{unknown}; {error}") from error
+            raise InvalidBundle(unknown.reason, f"{unknown}; {error}") from error
         if not check_only:
             await self._links.grants.add(grant)
         first_step = "import the bundle to record the grant, " if check_only else ""

@@ -78,7 +78,7 @@ def _mismatch(
     """Returns how a content differs from the image that a digest names; empty if it does not."""
     other = f"{digest} names another content for {format_platform(content.platform)}"
     try:
-        image = oci.image_for(digest, content.platform.architecture, documents.__getitem__)
+        image = oci.resolve_image(digest, content.platform.architecture, documents.__getitem__)
     except KeyError:
         return other
     except oci.InvalidImage as error:

@@ -10,7 +10,7 @@ from controller.config.sections import ParentSection
 from federation.events.chain import compute_key_id
 from federation.rules.key_proofs import KeyName, KeyProof
 from federation.state.state import FederationState
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
 
 
@@ -19,7 +19,7 @@ async def open_bundle(
 ) -> BundleReader:
     """Opens a bundle whose signing key chains to a key in `state` or to the configured key of `parent`.
 
-    Raises `BundleRefused`, `OSError`.
+    Raises `InvalidBundle`, `OSError`.
     """
     bundle = await asyncio.to_thread(UnverifiedBundle, file)
     known_key = partial(_find_public_key, state, parent)
@@ -43,21 +43,21 @@ def _find_public_key(state: FederationState, parent: ParentSection | None, key: 
 
 
 def _check_trusted(state: FederationState, proof: KeyProof) -> None:
-    """Raises `BundleRefused` unless the proof's anchor is still trusted, and all its endorsers were authorized."""
+    """Raises `InvalidBundle` unless the proof's anchor is still trusted, and all its endorsers were authorized."""
     controller, domain, key_id = proof.anchor
     if state.keys.is_revoked(controller, domain, key_id, state.authority):
-        raise BundleRefused(
-            Reason.KEY_REVOKED,
+        raise InvalidBundle(
+            BundleErrorReason.KEY_REVOKED,
             f"the bundle relies on key {key_id} of {controller}, which is revoked",
         )
     # A replaced key can still be the signer itself, because bundles may arrive out of order.
     if proof.endorsements and state.keys.has_ended(controller, key_id):
-        raise BundleRefused(
-            Reason.KEY_REVOKED,
+        raise InvalidBundle(
+            BundleErrorReason.KEY_REVOKED,
             f"the bundle's key is endorsed by key {key_id} of {controller}, which was replaced by a different key",
         )
     if not proof.is_authorized(state.authority):
-        raise BundleRefused(
-            Reason.KEY_UNKNOWN,
+        raise InvalidBundle(
+            BundleErrorReason.KEY_UNKNOWN,
             "the bundle's key is endorsed by a controller that is not known to be upstream of the exporter",
         )

@@ -52,7 +52,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2
 from souverix.payloads.errors import PayloadUnavailable
@@ -166,7 +166,7 @@ class BundleImporter:
     async def run(self, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
         """Verifies a volume, and imports it unless `check_only` is set.
 
-        Raises `BundleRefused`, `ServiceError`, `NotFound`, `JournalError`, `LogError`, `PayloadError`, `OSError`.
+        Raises `InvalidBundle`, `ServiceError`, `NotFound`, `JournalError`, `LogError`, `PayloadError`, `OSError`.
         """
         self.total = (await asyncio.to_thread(path.stat)).st_size
         with await open_in_thread(path, "rb") as file:
@@ -554,7 +554,7 @@ def _classify(checker: BundleChecker, run: event_pb2.Run) -> RunStatus:
     try:
         return checker.classify(run)
     except InvalidWrite as error:
-        raise BundleRefused(Reason.MALFORMED, str(error)) from error
+        raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
 
 
 def _batch_runs(

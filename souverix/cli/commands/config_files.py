@@ -25,7 +25,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.manifest.archive import ReleaseFiles
-from souverix.manifest.declaration import merged_templates, split_configuration
+from souverix.manifest.declaration import merge_templates, split_configuration
 from souverix.settings.options import option
 from souverix.templates.rendering import render
 from souverix.trust.documents import document_of
@@ -136,7 +136,7 @@ def _render_files(
         release = releases[component.payload_digest]
         try:
             policy_templates, values = split_configuration(document_of(component.configuration))
-            templates = merged_templates(
+            templates = merge_templates(
                 release.templates, policy_templates, release.manifest.policy_files or None
             )
             rendered = render(templates, _redact_secrets(values), reply.labels)

@@ -81,7 +81,7 @@ def _find_evidence_layers(
         try:
             manifest = oci.parse(data)
         except oci.InvalidImage as error:
-            warn(f"skipping attachment {oci.digest_of(data)} of {digest[:19]}: {error}")
+            warn(f"skipping attachment {oci.compute_digest(data)} of {digest[:19]}: {error}")
             continue
         if isinstance(manifest, oci.Manifest):
             for layer in manifest.layers:

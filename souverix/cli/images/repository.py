@@ -53,7 +53,7 @@ class Repository(Source):
     def resolve(self) -> tuple[str, bytes]:
         """See `Source.resolve`. A digest in the reference takes precedence over the tag."""
         data = self.manifest(self.digest or self.tag or "latest")
-        return self.digest or oci.digest_of(data), data
+        return self.digest or oci.compute_digest(data), data
 
     def manifest(self, digest: str) -> bytes:
         """See `Source.manifest`. Also accepts a tag. Raises the result of `error_from_response` on failure."""

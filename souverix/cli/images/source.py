@@ -76,7 +76,7 @@ class ImageReader:
     def __init__(self, source: Source) -> None:
         self._source = source
         self.digest, root = source.resolve()
-        _check_digest(self.digest, oci.digest_of(root))
+        _check_digest(self.digest, oci.compute_digest(root))
         self._documents = {self.digest: root}
         self._left_bytes = MAX_DOCUMENTS_BYTES
         document = oci.parse(root)
@@ -92,10 +92,10 @@ class ImageReader:
         Raises InvalidImage for an architecture variant, such as arm/v6, because nodes never select variants.
         """
         requested_images = [
-            oci.image_for(self.digest, architecture, self.document)
+            oci.resolve_image(self.digest, architecture, self.document)
             for architecture in architectures
         ]
-        images = requested_images or oci.images_in(self.digest, self.document)
+        images = requested_images or oci.resolve_images(self.digest, self.document)
         usable_images = [image for image in images if "/" not in image.architecture]
         if not usable_images or len(usable_images) < len(requested_images):
             variant = next(image.architecture for image in images if image not in usable_images)
@@ -111,7 +111,7 @@ class ImageReader:
                 data = self._source.manifest(digest)
             else:
                 data = join_chunks(self._source.blob(digest), max_bytes, digest)
-            _check_digest(digest, oci.digest_of(data))
+            _check_digest(digest, oci.compute_digest(data))
             self._documents[digest] = self._counted(data)
         return self._documents[digest]
 

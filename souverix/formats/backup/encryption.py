@@ -1,7 +1,7 @@
-"""Encrypts and decrypts backups with age (https://age-encryption.org/v1), piece by piece.
+"""Streaming encryption and decryption of backups with age (https://age-encryption.org/v1).
 
-pyrage streams only from one file to another, in one call. So that call runs in a thread, which works while the caller
-waits for it. Memory holds one piece.
+pyrage can only stream from one file object to another in a single blocking call. To provide a chunk-by-chunk interface,
+that call runs in a thread that is active only while the caller waits for it. One chunk is in memory at a time.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from typing import BinaryIO
 
 import pyrage
 
-from souverix.formats.backup.keys import format_recipient, identity_of
-from souverix.formats.backup.layout import PIECE_BYTES, BackupRefused
+from souverix.formats.backup.keys import format_identity, format_recipient
+from souverix.formats.backup.layout import CHUNK_BYTES, InvalidBackup
 from souverix.trust.keys import EncryptionKey
 
-#: How an encrypted file begins.
+#: The first bytes of an encrypted file.
 MAGIC = b"age-encryption.org/v1\n"
 
-#: Largest header, in bytes: several hundred recipients. age itself would read one of any size into memory.
+#: Maximum header size, enough for several hundred recipients. age itself does not limit the header size.
 _MAX_HEADER_BYTES = 64 * 1024
 
 
 class AgeStream:
-    """One call of pyrage, which gets this object as its input and its output. `close` ends it."""
+    """Runs a pyrage call in a thread and acts as both its input and output file. Call `close` to stop the thread."""
 
     def __init__(self, call: Callable[[AgeStream], None]) -> None:
         self._pieces: SimpleQueue[bytes] = SimpleQueue()
-        #: Released when the thread has used up its input, or has ended.
+        #: Released when the thread has consumed its input or has exited.
         self._idle = threading.Semaphore(0)
         self._input = memoryview(b"")
         self._output: list[bytes] = []
@@ -41,10 +41,10 @@ class AgeStream:
         self._thread.start()
         self._idle.acquire()
 
-    def update(self, piece: bytes) -> bytes:
-        """Adds input; empty input is its end. Returns the output that is complete. Raises what pyrage raises."""
+    def update(self, chunk: bytes) -> bytes:
+        """Processes a chunk and returns the available output. An empty chunk signals EOF. pyrage errors propagate."""
         if not self._has_ended:
-            self._pieces.put(piece)
+            self._pieces.put(chunk)
             self._idle.acquire()
         if self._error is not None:
             raise self._error
@@ -52,13 +52,13 @@ class AgeStream:
         return b"".join(output)
 
     def close(self) -> None:
-        """Ends the thread, and drops its output."""
-        if not sys.is_finalizing():  # Then no other thread runs any more.
+        """Stops the thread and discards any remaining output."""
+        if not sys.is_finalizing():  # Daemon threads do not run during interpreter shutdown.
             self._pieces.put(b"")
             self._thread.join()
 
     def read(self, size: int) -> bytes:
-        """Returns input to pyrage."""
+        """Returns the next input bytes. Called by pyrage."""
         if not self._input and not self._input_has_ended:
             self._idle.release()
             self._input = memoryview(self._pieces.get())
@@ -67,7 +67,7 @@ class AgeStream:
         return bytes(data)
 
     def write(self, data: bytes) -> int:
-        """Takes output from pyrage."""
+        """Buffers output bytes. Called by pyrage."""
         self._output.append(data)
         return len(data)
 
@@ -83,32 +83,33 @@ class AgeStream:
         self._idle.release()
 
 
-def encryptor(public_keys: Iterable[bytes]) -> AgeStream:
-    """Returns a stream that encrypts for each of these raw keys."""
+def create_encryptor(public_keys: Iterable[bytes]) -> AgeStream:
+    """Returns a stream that encrypts for all of the given raw public keys."""
     recipients = [pyrage.x25519.Recipient.from_str(format_recipient(key)) for key in public_keys]
     return AgeStream(lambda stream: pyrage.encrypt_io(stream, stream, recipients))
 
 
-def decrypted(file: BinaryIO, key: EncryptionKey) -> Iterator[bytes]:
-    """Yields what is in an encrypted file, in verified pieces. Raises `BackupRefused`, `OSError`."""
-    piece = file.read(_MAX_HEADER_BYTES)
-    if b"\n--- " not in piece:
-        raise BackupRefused("the backup is truncated or damaged: its header has no end")
-    identity = pyrage.x25519.Identity.from_str(identity_of(key))
+def decrypt_file(file: BinaryIO, key: EncryptionKey) -> Iterator[bytes]:
+    """Yields the plaintext of an encrypted file in authenticated chunks. Raises `InvalidBackup` or `OSError`."""
+    chunk = file.read(_MAX_HEADER_BYTES)
+    if b"\n--- " not in chunk:
+        raise InvalidBackup("the backup is truncated or corrupt: incomplete encryption header")
+    identity = pyrage.x25519.Identity.from_str(format_identity(key))
     with closing(AgeStream(lambda s: pyrage.decrypt_io(s, s, [identity]))) as stream:
-        while piece:
-            yield _decrypt(stream, piece, key)
-            piece = file.read(PIECE_BYTES)
-        yield _decrypt(stream, b"", key)
+        while chunk:
+            yield _decrypt_chunk(stream, chunk, key)
+            chunk = file.read(CHUNK_BYTES)
+        yield _decrypt_chunk(stream, b"", key)
 
 
-def _decrypt(stream: AgeStream, piece: bytes, key: EncryptionKey) -> bytes:
+def _decrypt_chunk(stream: AgeStream, chunk: bytes, key: EncryptionKey) -> bytes:
     try:
-        return stream.update(piece)
+        return stream.update(chunk)
     except pyrage.DecryptError as error:
         recipient = format_recipient(key.public_key().public_bytes_raw())
-        raise BackupRefused(
-            f"the key of {recipient} does not open the backup, or its header is damaged: {error}"
+        raise InvalidBackup(
+            f"failed to decrypt the backup with the key for {recipient} (wrong key or corrupt "
+            f"header): {error}"
         ) from error
     except OSError as error:
-        raise BackupRefused(f"the backup is truncated or damaged: {error}") from error
+        raise InvalidBackup(f"the backup is truncated or corrupt: {error}") from error

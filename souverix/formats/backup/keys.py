@@ -1,4 +1,4 @@
-"""The keys of backups: X25519, written as age writes them (https://age-encryption.org/v1)."""
+"""X25519 backup keys in the age text format (https://age-encryption.org/v1)."""
 
 from __future__ import annotations
 
@@ -8,66 +8,68 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import EncryptionKey
 
-_PUBLIC, _PRIVATE = "age", "age-secret-key-"
+_PUBLIC_PREFIX, _PRIVATE_PREFIX = "age", "age-secret-key-"
 
-#: Bech32 (BIP 173), the text form of age's keys: its digits, and the generator of its checksum.
+#: The alphabet and checksum generator of Bech32 (BIP 173), which age uses to encode keys.
 _DIGITS = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _GENERATOR = (0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)
 
-#: Digits of 5 bits for a key of 256 bits, and for the checksum.
+#: Number of 5-bit digits in a 256-bit key and in the checksum.
 _KEY_DIGITS, _CHECKSUM_DIGITS = 52, 6
 
 
 def new_key() -> tuple[bytes, str]:
-    """Makes a key. Returns the content of its file, and its public key as text."""
+    """Generates a key pair. Returns the content of the private key file and the encoded public key."""
     key = EncryptionKey.generate()
-    return key_file(key), format_recipient(key.public_key().public_bytes_raw())
+    return format_key_file(key), format_recipient(key.public_key().public_bytes_raw())
 
 
-def key_file(key: EncryptionKey) -> bytes:
-    """Returns a private key as a file for `age --identity`."""
+def format_key_file(key: EncryptionKey) -> bytes:
+    """Formats a private key as a file for `age --identity`."""
     recipient = format_recipient(key.public_key().public_bytes_raw())
-    return f"# public key: {recipient}\n{identity_of(key)}\n".encode()
+    return f"# public key: {recipient}\n{format_identity(key)}\n".encode()
 
 
 def read_key(data: bytes) -> EncryptionKey:
-    """Reads a file with one private key. Raises `KeyUnreadable`."""
+    """Parses a file that contains exactly one private key. Raises `KeyUnreadable`."""
     lines = [line.strip() for line in data.decode(errors="replace").splitlines()]
     try:
         [identity] = [line for line in lines if line and not line.startswith("#")]
         pyrage.x25519.Identity.from_str(identity)
     except (ValueError, pyrage.IdentityError) as error:
         raise KeyUnreadable(
-            "the file must have one key that begins with AGE-SECRET-KEY-1"
+            "the file must contain exactly one key that starts with AGE-SECRET-KEY-1"
         ) from error
     return EncryptionKey.from_private_bytes(_decode(identity))
 
 
-def identity_of(key: EncryptionKey) -> str:
-    """Returns a private key as text."""
-    return _encode(_PRIVATE, key.private_bytes_raw()).upper()
+def format_identity(key: EncryptionKey) -> str:
+    """Encodes a private key as an age identity."""
+    return _encode(_PRIVATE_PREFIX, key.private_bytes_raw()).upper()
 
 
 def format_recipient(public_key: bytes) -> str:
-    """Returns a raw public key as text."""
-    return _encode(_PUBLIC, public_key)
+    """Encodes a raw public key as an age recipient."""
+    return _encode(_PUBLIC_PREFIX, public_key)
 
 
 def parse_recipient(text: str) -> bytes:
-    """Returns the raw form of a public key for which backups can be encrypted. Raises `KeyUnreadable`."""
-    refusal = KeyUnreadable("no public key: take the one that `souverixctl backup new-key` prints")
+    """Decodes an age recipient into a raw public key. Raises `KeyUnreadable` if the key is invalid."""
+    invalid_key_error = KeyUnreadable(
+        "invalid public key; use the key printed by `souverixctl backup new-key`"
+    )
     try:
         pyrage.x25519.Recipient.from_str(text)
     except pyrage.RecipientError as error:
-        raise refusal from error
+        raise invalid_key_error from error
     public_key = _decode(text)
     if not is_recipient(public_key):
-        raise refusal
+        raise invalid_key_error
     return public_key
 
 
 def is_recipient(public_key: bytes) -> bool:
-    """Tells whether a backup can be encrypted for a raw key. For some, such as all zeros, X25519 gives no secret."""
+    """Returns whether a raw public key is usable. Low-order points, such as all zeros, yield no shared secret."""
     try:
         EncryptionKey.generate().exchange(X25519PublicKey.from_public_bytes(public_key))
     except ValueError:
@@ -76,23 +78,23 @@ def is_recipient(public_key: bytes) -> bool:
 
 
 def _encode(prefix: str, key: bytes) -> str:
-    digits = _digits_of(int.from_bytes(key) << 4, _KEY_DIGITS)
-    checked = [*(ord(c) >> 5 for c in prefix), 0, *(ord(c) & 31 for c in prefix), *digits]
+    digits = _to_base32_digits(int.from_bytes(key) << 4, _KEY_DIGITS)
+    checksum_input = [*(ord(c) >> 5 for c in prefix), 0, *(ord(c) & 31 for c in prefix), *digits]
     checksum = 1
-    for digit in (*checked, *bytes(_CHECKSUM_DIGITS)):
+    for digit in (*checksum_input, *bytes(_CHECKSUM_DIGITS)):
         top, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ digit
         for bit, term in enumerate(_GENERATOR):
             checksum ^= term * (top >> bit & 1)
-    digits += _digits_of(checksum ^ 1, _CHECKSUM_DIGITS)
+    digits += _to_base32_digits(checksum ^ 1, _CHECKSUM_DIGITS)
     return f"{prefix}1{''.join(_DIGITS[digit] for digit in digits)}"
 
 
-def _digits_of(number: int, count: int) -> list[int]:
+def _to_base32_digits(number: int, count: int) -> list[int]:
     return [number >> 5 * place & 31 for place in reversed(range(count))]
 
 
 def _decode(text: str) -> bytes:
-    """Returns the key in a text that age has accepted."""
+    """Decodes a Bech32 key that age has already validated."""
     number = 0
     for digit in text.lower()[-_KEY_DIGITS - _CHECKSUM_DIGITS : -_CHECKSUM_DIGITS]:
         number = number << 5 | _DIGITS.index(digit)

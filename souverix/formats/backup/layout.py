@@ -1,4 +1,4 @@
-"""Names and limits in a backup, and the reason why a file is refused."""
+"""Member names, size limits and errors of the backup format."""
 
 from __future__ import annotations
 
@@ -10,55 +10,55 @@ FORMAT_VERSION = 1
 MANIFEST = "manifest.json"
 SUMS = "SHA256SUMS"
 
-#: How the names of files end.
-PLAIN, ENCRYPTED = ".tar", ".tar.age"
+#: File name suffixes.
+PLAIN_SUFFIX, ENCRYPTED_SUFFIX = ".tar", ".tar.age"
 
-#: The time in their names, in UTC.
+#: Format of the UTC timestamp in file names.
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
-#: Directories of the members.
+#: Directories in the archive.
 FILES, LOG, BLOBS, PAYLOADS = "files/", "log/", "blobs/", "payloads/"
 
-#: The member with the replica's configuration file.
+#: The member that contains the replica's configuration file.
 CONFIGURATION = f"{FILES}configuration"
 
-#: Among the files of a backup for a new replica: its membership in the replicas' own etcd cluster.
+#: In `FILES`, only for a joining replica: its membership in the managed etcd cluster.
 MEMBERSHIP = "log.membership"
 
-#: Below `FILES`, only for a new replica: the roots that have succeeded the one of its token.
+#: In `FILES`, only for a joining replica: the roots that succeeded the root in its join token.
 TRUST_BUNDLE = "trust-bundle"
 
-#: For a new replica, if the authority's key is in a PKCS#11 token: its signature of `ORIGIN_LABEL` and the recipient's
-#: public key. Otherwise the key itself proves where the backup is from.
+#: Only for a joining replica, if the CA key is in a PKCS#11 token: the CA's signature over `ORIGIN_LABEL` and the
+#: recipient's public key. Otherwise the backup contains the CA key, which proves its origin.
 ORIGIN_PROOF = "origin-proof"
 ORIGIN_LABEL = b"souverix answer to a replica 1\0"
 
-#: The member that says which domains own the blobs and payloads.
+#: The member that records which domains own each blob and payload.
 OWNERS = "owners"
 
-#: Largest size of that member, in bytes: some two million records.
+#: Maximum size of the `OWNERS` member, enough for about two million records.
 MAX_OWNERS_BYTES = 256 * 1024 * 1024
 
 #: Members that are named by the SHA-256 of their content.
-NAMED_BY_CONTENT = (BLOBS, PAYLOADS)
+CONTENT_ADDRESSED = (BLOBS, PAYLOADS)
 
-#: Largest manifest, in bytes. It grows with the number of children, whose certificates are in files.
+#: Maximum manifest size. The manifest grows with the number of child domains, because it lists their certificate files.
 MAX_MANIFEST_BYTES = 4 * 1024 * 1024
 
-#: Size of the pieces in which members are read, and in which backups are encrypted.
-PIECE_BYTES = 1024 * 1024
+#: Chunk size for reading members and encrypting backups.
+CHUNK_BYTES = 1024 * 1024
 
 
-class BackupRefused(Exception):
-    """The file is no intact backup, or the key does not open it. The user must take another file or key."""
+class InvalidBackup(Exception):
+    """The file is not an intact backup, or cannot be decrypted with the given key."""
 
 
-class BackupEncrypted(BackupRefused):
-    """The backup is encrypted, and no key was given. That does not mean that it is damaged."""
+class BackupEncrypted(InvalidBackup):
+    """The backup is encrypted and no key was provided, so its integrity is unknown."""
 
 
 def file_name(backup: Backup, tag: str = "") -> str:
-    """The name for the file of a backup. Those of one replica sort by time, which `tag` follows."""
+    """Returns a backup's file name. `tag` follows the timestamp, so a replica's backups sort chronologically."""
     created = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
-    suffix = ENCRYPTED if backup.HasField("encryption") else PLAIN
+    suffix = ENCRYPTED_SUFFIX if backup.HasField("encryption") else PLAIN_SUFFIX
     return f"{backup.controller}-{backup.replica}-{created}{tag}{suffix}"

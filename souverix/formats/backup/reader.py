@@ -1,4 +1,4 @@
-"""Reads and verifies a backup. It keeps one piece in memory, and trusts no size, name or order that the file states."""
+"""Reads and verifies a backup one chunk at a time. All sizes, names and the member order are untrusted."""
 
 from __future__ import annotations
 
@@ -11,116 +11,123 @@ from typing import IO, Any, BinaryIO, NamedTuple
 
 from google.protobuf.json_format import Parse, ParseError
 
-from souverix.formats.backup.encryption import MAGIC, decrypted
+from souverix.formats.backup.encryption import MAGIC, decrypt_file
 from souverix.formats.backup.layout import (
+    CHUNK_BYTES,
+    CONTENT_ADDRESSED,
     FORMAT_VERSION,
     MANIFEST,
     MAX_MANIFEST_BYTES,
-    NAMED_BY_CONTENT,
-    PIECE_BYTES,
     SUMS,
     BackupEncrypted,
-    BackupRefused,
+    InvalidBackup,
 )
 from souverix.trust.keys import EncryptionKey
 from souverix.v1.backup_pb2 import Backup
 
-#: Largest list of checksums, in bytes: that of a log of a terabyte.
+#: Maximum size of the checksum list, enough for a one-terabyte log.
 _MAX_SUMS_BYTES = 64 * 1024 * 1024
 
 
-class Member(NamedTuple):
-    """A member of a backup. Its content is verified once all `pieces` are read and the next member is asked for."""
+class BackupMember(NamedTuple):
+    """A file in a backup archive. Its content is not verified until the reader has advanced past it."""
 
     name: str
     size: int
     pieces: Iterator[bytes]
 
     def content(self, max_bytes: int) -> bytes:
-        """The whole content. Raises `BackupRefused` if it is longer than `max_bytes` bytes."""
+        """Returns the entire content. Raises `InvalidBackup` if it exceeds `max_bytes`."""
         if self.size > max_bytes:
-            raise BackupRefused(f"the backup is damaged: {self.name} has {self.size} bytes")
+            raise InvalidBackup(
+                f"the backup is corrupt: {self.name} is too large ({self.size} bytes)"
+            )
         return b"".join(self.pieces)
 
 
 class BackupReader:
-    """A backup in a file. `key` opens it if it is encrypted.
+    """Reads a backup file, decrypting it with `key` if it is encrypted.
 
-    Raises `BackupRefused` if the file is no backup, has another format, or the key does not open it.
-    Raises `BackupEncrypted` without a key.
+    Raises:
+        InvalidBackup: If the file is not a backup, has an unsupported format, or cannot be decrypted.
+        BackupEncrypted: If the file is encrypted and `key` is None.
     """
 
     def __init__(self, file: BinaryIO, key: EncryptionKey | None = None) -> None:
         self._file = file
         file.seek(0)
-        beginning = file.read(len(MAGIC))
-        if beginning == MAGIC and key is None:
-            raise BackupEncrypted("the backup is encrypted: give its private key with --key-file")
-        self._key = key if beginning == MAGIC else None
-        #: The manifest, as it is in the file.
+        magic = file.read(len(MAGIC))
+        if magic == MAGIC and key is None:
+            raise BackupEncrypted(
+                "the backup is encrypted; specify its private key with --key-file"
+            )
+        self._key = key if magic == MAGIC else None
+        #: The manifest bytes as stored in the file.
         self.raw_manifest = self._read_manifest()
         try:
-            #: What the backup says about itself. It is proven once all members are read.
+            #: The parsed manifest. It is unverified until all members have been read.
             self.manifest: Backup = Parse(self.raw_manifest, Backup(), ignore_unknown_fields=True)
         except (ParseError, UnicodeDecodeError) as error:
-            raise BackupRefused("the file is not a backup: its manifest cannot be read") from error
+            raise InvalidBackup(
+                "the file is not a backup: its manifest cannot be parsed"
+            ) from error
         if self.manifest.format_version != FORMAT_VERSION:
-            raise BackupRefused(
+            raise InvalidBackup(
                 f"the backup has format {self.manifest.format_version}, but this build reads format {FORMAT_VERSION}; "
                 "restore it with the build that created it, or take a new backup"
             )
 
     def archive(self) -> Generator[bytes, None, None]:
-        """Yields the tar archive in pieces, from its beginning. Raises `BackupRefused`."""
+        """Yields the entire tar archive in chunks. Raises `InvalidBackup`."""
         self._file.seek(0)
         if self._key is not None:
-            yield from decrypted(self._file, self._key)
+            yield from decrypt_file(self._file, self._key)
         else:
-            yield from iter(partial(self._file.read, PIECE_BYTES), b"")
+            yield from iter(partial(self._file.read, CHUNK_BYTES), b"")
 
-    def members(self) -> Iterator[Member]:
-        """Yields all members except the manifest and the checksums, in the order of the file.
+    def members(self) -> Iterator[BackupMember]:
+        """Yields all members except the manifest and the checksums, in archive order.
 
-        After the last one, the whole file is proven to be what was written. Raises `BackupRefused`, also for a file
-        that ends too early.
+        The whole file has been verified once the iterator is exhausted. Raises `InvalidBackup` if the file is corrupt
+        or truncated.
         """
         with closing(self.archive()) as archive:
-            yield from self._verified(_members_in(archive))
-            for _ in archive:  # The encryption has an end of its own.
+            yield from self._verified(_read_members(archive))
+            for _ in archive:  # Read to EOF to authenticate the final encrypted chunk.
                 pass
 
-    def _verified(self, members: Iterator[tuple[Member, Any]]) -> Iterator[Member]:
-        found: dict[str, str] = {}
+    def _verified(self, members: Iterator[tuple[BackupMember, Any]]) -> Iterator[BackupMember]:
+        digests: dict[str, str] = {}
         for member, hasher in members:
             if member.name == SUMS:
-                _check_sums(member.content(_MAX_SUMS_BYTES), found)
+                _check_sums(member.content(_MAX_SUMS_BYTES), digests)
                 return
             if member.name != MANIFEST:
                 yield member
                 for _ in member.pieces:
                     pass
             elif member.content(MAX_MANIFEST_BYTES) != self.raw_manifest:
-                raise BackupRefused("the backup is damaged: its two manifests differ")
-            if not member.name.startswith(NAMED_BY_CONTENT):
-                found[member.name] = hasher.hexdigest()
+                raise InvalidBackup("the backup is corrupt: it contains two different manifests")
+            if not member.name.startswith(CONTENT_ADDRESSED):
+                digests[member.name] = hasher.hexdigest()
             elif member.name.rpartition("/")[2] != hasher.hexdigest():
-                raise BackupRefused(f"the backup is damaged in {member.name}")
-        raise BackupRefused("the backup is truncated or damaged: its end is missing")
+                raise InvalidBackup(f"the backup is corrupt: checksum mismatch in {member.name}")
+        raise InvalidBackup("the backup is truncated or corrupt: the checksum list is missing")
 
     def _read_manifest(self) -> bytes:
         with closing(self.archive()) as archive:
-            members = _members_in(archive)
+            members = _read_members(archive)
             first = next(members, None)
             if first is None or first[0].name != MANIFEST:
-                raise BackupRefused("the file is not a backup")
+                raise InvalidBackup("the file is not a backup")
             return first[0].content(MAX_MANIFEST_BYTES)
 
 
-class _Joined:
-    """Pieces as a file that tarfile reads."""
+class _ChunkReader:
+    """Adapts an iterator of chunks to the file interface that tarfile reads."""
 
-    def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces = filter(None, pieces)
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._pieces = filter(None, chunks)
         self._rest = memoryview(b"")
 
     def read(self, size: int) -> bytes:
@@ -129,43 +136,43 @@ class _Joined:
         return bytes(data)
 
 
-def _members_in(pieces: Iterator[bytes]) -> Iterator[tuple[Member, Any]]:
-    """Yields each member with the SHA-256 of what was read of it. Nothing is extracted to a path in the file."""
-    archive_file: Any = _Joined(pieces)
-    with _as_refusals(), tarfile.open(fileobj=archive_file, mode="r|") as opened:
-        archive: Any = opened
+def _read_members(chunks: Iterator[bytes]) -> Iterator[tuple[BackupMember, Any]]:
+    """Yields each member with a running SHA-256 of the bytes read from it. Extracts nothing to disk."""
+    archive_file: Any = _ChunkReader(chunks)
+    with _translate_tar_errors(), tarfile.open(fileobj=archive_file, mode="r|") as tar_file:
+        archive: Any = tar_file
         while (entry := archive.next()) is not None:
-            archive.members = []  # tarfile would remember every member
+            archive.members = []  # tarfile would otherwise cache every member.
             content = archive.extractfile(entry) if entry.isreg() else None
             if content is None:
-                raise BackupRefused(f"the backup is damaged: {entry.name} is not a file")
+                raise InvalidBackup(f"the backup is corrupt: {entry.name} is not a regular file")
             hasher = hashlib.sha256()
-            yield Member(entry.name, entry.size, _pieces(content, hasher)), hasher
+            yield BackupMember(entry.name, entry.size, _read_and_hash(content, hasher)), hasher
 
 
-def _pieces(content: IO[bytes], hasher: Any) -> Iterator[bytes]:
-    with _as_refusals():
-        while piece := content.read(PIECE_BYTES):
-            hasher.update(piece)
-            yield piece
+def _read_and_hash(content: IO[bytes], hasher: Any) -> Iterator[bytes]:
+    with _translate_tar_errors():
+        while chunk := content.read(CHUNK_BYTES):
+            hasher.update(chunk)
+            yield chunk
 
 
 @contextmanager
-def _as_refusals() -> Iterator[None]:
+def _translate_tar_errors() -> Iterator[None]:
     try:
         yield
     except tarfile.TarError as error:
-        raise BackupRefused(f"the file is not a backup, or is damaged: {error}") from error
+        raise InvalidBackup(f"the file is not a backup, or is corrupt: {error}") from error
 
 
-def _check_sums(sums: bytes, found: Mapping[str, str]) -> None:
-    """Compares the checksums in a backup with those of its members. Raises `BackupRefused`."""
-    stated = {
+def _check_sums(sums: bytes, computed_digests: Mapping[str, str]) -> None:
+    """Compares the recorded checksums with the computed ones. Raises `InvalidBackup` on a mismatch."""
+    recorded_digests = {
         name: digest
         for digest, _, name in (
             line.partition("  ") for line in sums.decode(errors="replace").splitlines()
         )
     }
-    for name in (*found, *stated):
-        if stated.get(name) != found.get(name):
-            raise BackupRefused(f"the backup is damaged in {name}")
+    for name in (*computed_digests, *recorded_digests):
+        if recorded_digests.get(name) != computed_digests.get(name):
+            raise InvalidBackup(f"the backup is corrupt: checksum mismatch in {name}")

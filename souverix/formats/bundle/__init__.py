@@ -1,10 +1,10 @@
-"""Bundles: signed files with events and payloads, for controllers that have no network link.
+"""Bundles: signed files that carry events and payloads between controllers without a network link.
 
-This package has the file format: layout, limits, signature, encryption, and the reasons for which a file is refused.
-`controller/sync/bundle` decides which events are exported, and what happens to imported ones.
+This package defines the file format: layout, limits, signature, encryption and error reasons. `controller/sync/bundle`
+selects the events to export and applies imported events.
 
     magic | length | SignedManifest | segment | segment | …
 
-The manifest is first and signed, and has the length and the hash of every segment. So the signer is known before
-anything else of the file is read, and a segment is verified before its content is read.
+The signed manifest comes first and lists the length and hash of every segment. A reader can therefore authenticate the
+exporter before reading any segment, and verify each segment before parsing it.
 """

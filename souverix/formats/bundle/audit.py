@@ -1,12 +1,17 @@
-"""Verifies an export of the audit log offline, with only a root's public key.
+"""Verifies an audit log export offline, using only a root public key.
 
-It keeps the facts of the control lane and one segment in memory, and the timestamps of the entries of restored
-controllers.
+Invariant: nothing in the file is trusted unless a chain of signatures leads to it from the root key.
 
-The file is read more than once. First its control lane is replayed by the same rules that controllers use for their
-logs, until the result no longer changes. This gives the keys, the domains for which they may sign, and the point up to
-which each stream is valid. Then each audit event is checked against the hash chain of its stream, and each signed
-checkpoint (seal) against these keys. Nothing in the file is trusted before that.
+1. Replay the control lane with the rules that controllers apply to their own logs, until the result is stable. This
+   yields the signing keys, the domains each key may sign for, and the last valid event of each stream.
+2. Check every audit event against its stream's hash chain, and every signed checkpoint (seal) against those keys.
+
+Example: the root key signs the genesis of `global`, and `global` grants a key to `zone-a`. If event 12 of zone-a's
+audit stream was edited, and the seals are at events 10 and 20, the stream is reported as BROKEN with 10 verified
+events.
+
+Memory use is limited to the control lane state, one segment, and the entry timestamps of restored controllers. The
+design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -27,47 +32,47 @@ from federation.rules.root_succession import root_keys_in_chain
 from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import FederationState
 from federation.writes.receipt import validate_run
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.audit_pb2 import AuditGap
 
-#: Most replays until the control lane must be stable. Each settles what controllers one level further down wrote.
+#: Maximum number of control lane replays. Each replay resolves the writes of one more level of the domain tree.
 MAX_REPLAYS = 16
 
-#: The replayed state has no controller of its own, so that it treats no event as its own.
+#: The replayed state has no local controller, so no event is treated as locally written.
 _NO_CONTROLLER = ""
 
 
 class ProofStatus(enum.Enum):
-    """What is proved of a stream."""
+    """The verification result of an event stream."""
 
-    #: The whole stream is complete, and signed by keys that lead to the root.
+    #: The stream is complete and signed by keys that chain to the root.
     VERIFIED = "VERIFIED"
-    #: A controller above ended the stream, or discarded events. Later events have no effect anywhere.
+    #: An upstream controller closed the stream or discarded events. Later events have no effect on any controller.
     VOID_AT_END = "VOID_AT_END"
-    #: The events are proved, but the entries of some writes were lost in a restore.
+    #: The events are verified, but the audit entries of some writes were lost in a restore.
     INCOMPLETE = "INCOMPLETE"
-    #: From some event on, it is unknown whether the signer was allowed to sign.
+    #: Starting at some event, the signer's authorization cannot be established.
     UNVERIFIED = "UNVERIFIED"
-    #: The stream was changed, its beginning is missing, or somebody signed it who was not allowed to.
+    #: The stream was modified, is missing events, or was signed by an unauthorized key.
     BROKEN = "BROKEN"
 
 
 @dataclass(slots=True)
 class StreamReport:
-    """What is proved of one stream, and up to which event."""
+    """The verification result of one stream, and how many of its events were verified."""
 
     stream: StreamId
     status: ProofStatus = ProofStatus.VERIFIED
-    #: Number of proved events, counted from the first.
+    #: Number of verified events, counted from the start of the stream.
     proved: int = 0
     #: Number of events in the file.
     events: int = 0
     seals: int = 0
-    #: The reason for programs, and the place for people. Both are empty if everything is proved.
+    #: Machine-readable reason and human-readable location of the first problem. Both are empty if there is none.
     reason: str = ""
     where: str = ""
 
@@ -85,19 +90,19 @@ class AuditReport:
     streams: list[StreamReport]
     #: Known domains that have no audit stream in the file.
     uncovered: list[str] = field(default_factory=list)
-    #: Writes of the control lane whose entries were lost. The file has no other writes.
+    #: Control lane writes whose audit entries were lost. An export contains no writes from other lanes.
     gaps: list[AuditGap] = field(default_factory=list)
 
     @property
     def first_fault(self) -> StreamReport | None:
-        """The first broken or unproved stream, control lane before audit lane; None if there is none."""
-        bad = (ProofStatus.BROKEN, ProofStatus.UNVERIFIED)
-        return next((each for each in self.streams if each.status in bad), None)
+        """The first broken or unverified stream, or None. Control streams precede audit streams."""
+        failure_statuses = (ProofStatus.BROKEN, ProofStatus.UNVERIFIED)
+        return next((report for report in self.streams if report.status in failure_statuses), None)
 
 
 @dataclass(slots=True)
-class _Claim:
-    """The claimed signer of a file. It is stored until the keys are known that verify it."""
+class _DeferredSignature:
+    """The file's signature, stored until the replay has established the keys needed to verify it."""
 
     controller: str = ""
     key_id: str = ""
@@ -107,40 +112,42 @@ class _Claim:
     def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool:
-        """Stores the claim and accepts it for now."""
+        """Stores the signature and accepts it provisionally."""
         self.controller, self.key_id = controller, key_id
         self.message, self.signature = message, signature
         return True
 
     def check(self, state: FederationState, domain: str) -> None:
-        """Verifies the signature, for a controller of `domain`. Raises `BundleRefused`."""
+        """Verifies that a controller of `domain` created the signature. Raises `InvalidBundle`."""
         key = state.keys.public_key(self.controller, self.key_id)
         if key is None:
-            raise BundleRefused(
-                Reason.KEY_UNKNOWN,
-                f"{self.controller[:63]!r} signed the file by a key that nobody granted it",
+            raise InvalidBundle(
+                BundleErrorReason.KEY_UNKNOWN,
+                f"the file is signed with a key that was never granted to controller {self.controller[:63]!r}",
             )
         if domain not in state.keys.domains_of_key(self.controller, self.key_id):
-            raise BundleRefused(
-                Reason.KEY_UNKNOWN, f"{self.controller} serves no domain {domain[:63]!r}"
+            raise InvalidBundle(
+                BundleErrorReason.KEY_UNKNOWN,
+                f"{self.controller} does not serve domain {domain[:63]!r}",
             )
         if not state.keys.verifier.verify(key, self.message, self.signature):
-            raise BundleRefused(
-                Reason.SIGNATURE_INVALID, f"{self.controller} did not sign this file"
+            raise InvalidBundle(
+                BundleErrorReason.SIGNATURE_INVALID,
+                f"the file does not have a valid signature from {self.controller}",
             )
 
 
 class _ChainChecker:
-    """Checks the numbers and hash chains of streams, from their first event."""
+    """Checks the sequence numbers and hash chain of each stream, starting at its first event."""
 
     def __init__(self) -> None:
         self.reports: dict[StreamId, StreamReport] = {}
         self._heads: dict[StreamId, tuple[int, bytes]] = {}
 
     def check(self, stream: StreamId, run: event_pb2.Run) -> bytes | None:
-        """Counts a run of events.
+        """Checks an event run and adds it to the stream's report.
 
-        Returns the chain hash before it, or None if the stream is not complete up to its end.
+        Returns the chain hash that precedes the run, or None if this run or an earlier one failed verification.
         """
         report = self.reports.setdefault(stream, StreamReport(stream))
         report.events += len(run.events)
@@ -164,60 +171,64 @@ class _ChainChecker:
 def verify_audit(
     file: BinaryIO, root_key: bytes, advance: Callable[[int], None] = lambda events: None
 ) -> AuditReport:
-    """Reads an export to its end, more than once, and returns what it proves.
+    """Verifies an audit log export in several passes and returns the result for each stream.
 
-    `root_key` is any root of the export's chain of roots, or the only root if there was no other. `advance` is called
-    with the number of events read.
+    Args:
+        file: The export. Must be seekable.
+        root_key: The public key of any current or former root in the export's root chain.
+        advance: Progress callback, called with the number of events just read.
 
-    Raises `BundleRefused` if the file is damaged, truncated or not an export of an audit log, if the controller that it
-    names did not sign it, or if it belongs to another root.
+    Raises:
+        InvalidBundle: If the file is corrupt, truncated, not an audit log export, not signed by its stated exporter, or
+            from a federation with a different root.
     """
-    claim = _Claim()
-    reader = BundleReader(file, claim)
+    signature = _DeferredSignature()
+    reader = BundleReader(file, signature)
     manifest = reader.manifest
     if manifest.audience != AUDITORS or manifest.volumes != 1:
-        raise BundleRefused(
-            Reason.NOT_AN_AUDIT,
-            "the file is a bundle for a controller; an export of the audit log is made by souverixctl audit export",
+        raise InvalidBundle(
+            BundleErrorReason.NOT_AN_AUDIT,
+            "the file is a sync bundle, not an audit log export; create an export with `souverixctl "
+            "audit export`",
         )
     if manifest.root_chain and root_key not in root_keys_in_chain(manifest.root_chain):
-        raise BundleRefused(
-            Reason.ROOT_UNKNOWN,
-            "this key is none of the roots that the file names; is it the key of another federation?",
+        raise InvalidBundle(
+            BundleErrorReason.ROOT_UNKNOWN,
+            "the key is not in the file's root chain; it may belong to another federation",
         )
-    state, control = _replay_control(reader, root_key)
+    state, control_reports = _replay_control(reader, root_key)
     if not state.authority.records:
-        raise BundleRefused(
-            Reason.ROOT_UNKNOWN,
-            "nothing in the file was begun by the root of this key; is it the key of another federation?",
+        raise InvalidBundle(
+            BundleErrorReason.ROOT_UNKNOWN,
+            "the file contains no genesis signed by this root key; the key may belong to another federation",
         )
-    claim.check(state, manifest.exporter_domain)
-    audit = _ChainChecker()
-    origins = (stream.origin for stream, _ in _runs(reader, Lane.CONTROL, Lane.AUDIT))
+    signature.check(state, manifest.exporter_domain)
+    checker = _ChainChecker()
+    origins = (stream.origin for stream, _ in _read_runs(reader, Lane.CONTROL, Lane.AUDIT))
     gap_finder = AuditGapFinder(state, manifest.exporter_domain, origins)
-    for stream, run in _runs(reader, Lane.CONTROL, Lane.AUDIT):
+    for stream, run in _read_runs(reader, Lane.CONTROL, Lane.AUDIT):
         gap_finder.add(stream, run)
         if stream.lane is Lane.CONTROL:
             continue
-        before = audit.check(stream, run)
-        if before is not None:
-            _check_run(state, audit.reports[stream], run, before)
+        previous_hash = checker.check(stream, run)
+        if previous_hash is not None:
+            _check_run(state, checker.reports[stream], run, previous_hash)
         advance(len(run.events))
-    uncovered = sorted(set(state.authority.records) - {stream.domain for stream in audit.reports})
+    uncovered = sorted(set(state.authority.records) - {stream.domain for stream in checker.reports})
     gaps = gap_finder.gaps()
     for stream, gap in gaps.items():
-        report = audit.reports.setdefault(stream, StreamReport(stream))
+        report = checker.reports.setdefault(stream, StreamReport(stream))
         report.stop(ProofStatus.INCOMPLETE, "ENTRIES_LOST", f"gap {gap.id}")
-    reports = [*control, *(audit.reports[stream] for stream in sorted(audit.reports))]
+    reports = [*control_reports, *(checker.reports[stream] for stream in sorted(checker.reports))]
     return AuditReport(manifest, reports, uncovered, list(gaps.values()))
 
 
 def _replay_control(
     reader: BundleReader, root_key: bytes
 ) -> tuple[FederationState, list[StreamReport]]:
-    """Replays the control lane like a controller.
+    """Replays the control lane as a controller would.
 
-    Returns the state, and a report for each stream. Raises `BundleRefused`.
+    Returns the resulting state and a report for each stream. Raises `InvalidBundle`.
     """
     known_invalidations: KnownInvalidations | None = None
     create_ms = reader.manifest.create_time.ToMilliseconds()
@@ -227,7 +238,7 @@ def _replay_control(
             _NO_CONTROLLER, Ed25519Verifier(), root_key, known_invalidations, chain
         )
         checker = _ChainChecker()
-        for stream, run in _runs(reader, Lane.CONTROL):
+        for stream, run in _read_runs(reader, Lane.CONTROL):
             if checker.check(stream, run) is not None:
                 commit = event_pb2.Commit(
                     offset=state.next_offset,
@@ -241,8 +252,9 @@ def _replay_control(
                 _report_control(state, checker.reports[stream])
             return state, [checker.reports[stream] for stream in sorted(checker.reports)]
         known_invalidations = state.validity.to_preload()
-    raise BundleRefused(
-        Reason.MALFORMED, "the file's statements on keys keep invalidating each other"
+    raise InvalidBundle(
+        BundleErrorReason.MALFORMED,
+        "failed to determine the valid signing keys: key records in the file invalidate each other",
     )
 
 
@@ -263,23 +275,24 @@ def _report_control(state: FederationState, report: StreamReport) -> None:
 
 
 def _check_run(
-    state: FederationState, report: StreamReport, run: event_pb2.Run, before: bytes
+    state: FederationState, report: StreamReport, run: event_pb2.Run, previous_hash: bytes
 ) -> None:
-    """Checks a complete run of events against the keys, and against decisions on its stream.
-
-    `before` is the chain hash before the run.
-    """
+    """Checks an intact event run against the signing keys and any upstream decisions about its stream."""
     stream, last = report.stream, run.seal.sequence
     where = f"events {run.first_sequence} to {last}"
     limit = state.limit(stream)
     if limit is not None and last >= limit.last:
-        counting = run.events[: max(0, limit.last - run.first_sequence + 1)]
-        if limit.chain_hash and counting and extend_chain(before, counting) != limit.chain_hash:
+        valid_events = run.events[: max(0, limit.last - run.first_sequence + 1)]
+        if (
+            limit.chain_hash
+            and valid_events
+            and extend_chain(previous_hash, valid_events) != limit.chain_hash
+        ):
             report.stop(ProofStatus.BROKEN, CHAIN_CONFLICT, where)
             return
         if last > limit.last:
-            # The controller that ended the stream vouches for the events up to the limit.
-            report.proved = max(report.proved, limit.last if counting else 0)
+            # The controller that closed the stream endorses the events up to the limit.
+            report.proved = max(report.proved, limit.last if valid_events else 0)
             report.stop(ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
             return
     reason = check_run(
@@ -304,14 +317,14 @@ def _check_run(
     )
 
 
-def _runs(reader: BundleReader, *lanes: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:
-    """The runs of events of some lanes. Raises `BundleRefused`."""
+def _read_runs(reader: BundleReader, *lanes: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:
+    """Yields the event runs of the given lanes. Raises `InvalidBundle`."""
     for content in reader.contents():
         for run in content.runs:
             try:
                 stream = stream_from_message(run.stream)
                 validate_run(stream, run)
             except InvalidWrite as error:
-                raise BundleRefused(Reason.MALFORMED, str(error)) from error
+                raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
             if stream.lane in lanes:
                 yield stream, run

@@ -1,12 +1,12 @@
-"""Why a bundle is refused: a reason for programs, and a text for people."""
+"""Errors for rejected bundles, with a machine-readable reason and a human-readable message."""
 
 from __future__ import annotations
 
 import enum
 
 
-class Reason(enum.StrEnum):
-    """Why a file or its content is refused. The values are part of the protocol."""
+class BundleErrorReason(enum.StrEnum):
+    """Why a bundle was rejected. The values are part of the protocol."""
 
     NOT_A_BUNDLE = "NOT_A_BUNDLE"
     VERSION_UNKNOWN = "BUNDLE_VERSION_UNKNOWN"
@@ -26,9 +26,9 @@ class Reason(enum.StrEnum):
     ROOT_CHAIN_INVALID = "BUNDLE_ROOT_CHAIN_INVALID"
 
 
-class BundleRefused(Exception):
-    """The file is not a valid bundle. The user must get another one."""
+class InvalidBundle(Exception):
+    """The file is not a valid bundle. Retrying with the same file does not help."""
 
-    def __init__(self, reason: Reason, message: str) -> None:
+    def __init__(self, reason: BundleErrorReason, message: str) -> None:
         super().__init__(message)
         self.reason = reason

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 MAGIC = b"SVXBNDL"
 
-#: Format version, after the magic number. A reader accepts only the versions that it knows.
+#: Format version, stored after the magic number. Readers reject unknown versions.
 VERSION = 2
 
 MANIFEST_TAG = b"souverix.bundle.v1\0"
@@ -12,35 +12,34 @@ MANIFEST_TAG = b"souverix.bundle.v1\0"
 #: Bytes before the signed manifest: magic number, version, length (big-endian).
 HEADER_BYTES = len(MAGIC) + 1 + 4
 
-#: Largest signed manifest, in bytes: positions and ranges of about 60,000 streams, and the segments of the largest
-#: volume.
+#: Maximum size of the signed manifest, enough for about 60,000 streams and `MAX_SEGMENTS` segments.
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
 
-#: Largest content of a segment, in bytes. A reader keeps one in memory. The largest run of events fits easily.
+#: Maximum uncompressed segment size, well above the largest event run. Readers keep one segment in memory.
 MAX_CONTENT_BYTES = 2 * 1024 * 1024
 
-#: Size at which a segment is closed: large enough to compress well, and half of what a reader accepts.
+#: Target segment size: large enough to compress well, and half the maximum that readers accept.
 SEGMENT_BYTES = 1024 * 1024
 
-#: Most segments in a volume: 64 GiB of content, more than a medium usually holds.
+#: Maximum number of segments per volume, which amounts to 64 GiB of content.
 MAX_SEGMENTS = 65_536
 
-#: Most volumes of an export: a terabyte on the smallest USB sticks.
+#: Maximum number of volumes per export, enough for a terabyte even on very small USB sticks.
 MAX_VOLUMES = 10_000
 
-#: Bytes that encryption adds to a segment: a public key made for it, and the tag of AES-GCM.
+#: Encryption overhead per segment: the ephemeral public key and the AES-GCM tag.
 ENCRYPTION_BYTES = 32 + 16
 
 
-#: Audience of an export of the audit log. It is not a valid controller id, so no controller imports the file.
+#: The audience of audit log exports. It is not a valid controller ID, so no controller imports such a file.
 AUDITORS = "*auditors"
 
 
 def signed_form(manifest: bytes) -> bytes:
-    """The bytes that the exporter signs."""
+    """Returns the bytes that the exporter signs."""
     return MANIFEST_TAG + manifest
 
 
 def header(signed_manifest_bytes: int) -> bytes:
-    """The bytes before the signed manifest."""
+    """Returns the header that precedes the signed manifest."""
     return MAGIC + bytes([VERSION]) + signed_manifest_bytes.to_bytes(4, "big")

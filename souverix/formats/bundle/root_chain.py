@@ -1,4 +1,4 @@
-"""Reads files with chains of roots, and adds a new root to a chain, on a machine without a controller."""
+"""Reads root chain files and appends new roots. Works offline, without a controller."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
 
-#: Longest file with a chain, in bytes: the longest chain, at 300 bytes per succession.
+#: Maximum size of a root chain file, at 300 bytes per key succession.
 MAX_CHAIN_BYTES = 300 * MAX_SUCCESSIONS
 
-#: Longest file with a bootstrap record (genesis), in bytes: names and one key.
+#: Maximum size of a genesis (bootstrap record) file, which contains only names and one key.
 MAX_GENESIS_BYTES = 16 * 1024
 
 
-class RootFileRefused(Exception):
-    """A file or key is not usable; the message says which, and why."""
+class InvalidRootFile(Exception):
+    """A root chain file, genesis file or root key is invalid."""
 
 
-class _Root:
+class _RootKeySigner:
     """A root's private key (implements `RootSigner`)."""
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
@@ -44,65 +44,68 @@ class _Root:
 
 
 def read_chain(data: bytes) -> signing_key_pb2.RootChain:
-    """Parses and verifies a chain. Raises `RootFileRefused`."""
+    """Parses and verifies a chain. Raises `InvalidRootFile`."""
     if len(data) > MAX_CHAIN_BYTES:
-        raise RootFileRefused(f"{len(data)} bytes are too many for a chain of roots")
+        raise InvalidRootFile(f"the file is too large to be a root chain ({len(data)} bytes)")
     try:
         chain = signing_key_pb2.RootChain.FromString(data)
         check_chain(Ed25519Verifier(), chain.successions)
     except DecodeError as error:
-        raise RootFileRefused("it holds no chain of roots") from error
+        raise InvalidRootFile("the file is not a root chain") from error
     except InvalidRootChain as error:
-        raise RootFileRefused(f"{error.rejection.value}: {error}") from error
+        raise InvalidRootFile(f"{error.rejection.value}: {error}") from error
     if not chain.successions:
-        raise RootFileRefused("it holds no succession")
+        raise InvalidRootFile("the root chain is empty")
     return chain
 
 
 def root_keys(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[str]:
-    """The public keys of a chain's roots in hexadecimal, the first root first. Empty for an empty chain."""
+    """Returns the hex-encoded public keys of a chain's roots, oldest first."""
     return [root.hex() for root in root_keys_in_chain(chain)]
 
 
 def read_genesis(data: bytes) -> facts_pb2.Genesis:
-    """Parses a bootstrap record (genesis). The signature is not verified. Raises `RootFileRefused`."""
+    """Parses a bootstrap record (genesis). The signature is not verified. Raises `InvalidRootFile`."""
     if len(data) > MAX_GENESIS_BYTES:
-        raise RootFileRefused(f"{len(data)} bytes are too many for a genesis")
+        raise InvalidRootFile(f"the file is too large to be a genesis record ({len(data)} bytes)")
     try:
         genesis = facts_pb2.Genesis.FromString(data)
     except DecodeError as error:
-        raise RootFileRefused("it holds no genesis") from error
+        raise InvalidRootFile("the file is not a genesis record") from error
     if not genesis.signature:
-        raise RootFileRefused("it holds no genesis that is signed")
+        raise InvalidRootFile("the file is not a signed genesis record")
     return genesis
 
 
 def extend_chain(
-    before: Sequence[signing_key_pb2.RootSuccession],
+    successions: Sequence[signing_key_pb2.RootSuccession],
     genesis: facts_pb2.Genesis,
     old: Ed25519PrivateKey,
     new: Ed25519PrivateKey,
 ) -> signing_key_pb2.RootChain:
     """Returns the chain with one more succession, from `old` to `new`.
 
-    Raises `RootFileRefused` if the old key is not the last root of the chain, if the chain's first root did not sign
+    Raises `InvalidRootFile` if the old key is not the last root of the chain, if the chain's first root did not sign
     the bootstrap record, or if the result is invalid.
     """
-    last = _Root(old)
-    expected = root_keys_in_chain(before)[-1] if before else last.public_key
-    if last.public_key != expected:
-        raise RootFileRefused(
-            f"the old key is root {last.public_key.hex()}, and the chain ends with root {expected.hex()}"
+    old_root = _RootKeySigner(old)
+    latest_key = root_keys_in_chain(successions)[-1] if successions else old_root.public_key
+    if old_root.public_key != latest_key:
+        raise InvalidRootFile(
+            f"the old key {old_root.public_key.hex()} is not the latest root in the chain ({latest_key.hex()})"
         )
     try:
-        if not RootChain(Ed25519Verifier(), expected, before).is_genesis_valid(genesis):
-            first = root_keys_in_chain(before)[0] if before else expected
-            raise RootFileRefused(
-                f"the genesis is of another root or federation: root {first.hex()} did not sign it for this chain"
+        if not RootChain(Ed25519Verifier(), latest_key, successions).is_genesis_valid(genesis):
+            first_key = root_keys_in_chain(successions)[0] if successions else latest_key
+            raise InvalidRootFile(
+                f"the genesis record belongs to another root or federation: root {first_key.hex()} did "
+                "not sign it for this chain"
             )
-        succession = sign_succession(before, genesis_hash(genesis), last, _Root(new))
-        chain = signing_key_pb2.RootChain(successions=[*before, succession])
+        succession = sign_succession(
+            successions, genesis_hash(genesis), old_root, _RootKeySigner(new)
+        )
+        chain = signing_key_pb2.RootChain(successions=[*successions, succession])
         check_chain(Ed25519Verifier(), chain.successions)
     except InvalidRootChain as error:
-        raise RootFileRefused(f"{error.rejection.value}: {error}") from error
+        raise InvalidRootFile(f"{error.rejection.value}: {error}") from error
     return chain

@@ -1,8 +1,7 @@
-"""Writes the volumes of one export: segments, hashes, ranges, and the split into volumes.
+"""Writes a bundle export and splits it into volumes.
 
-It keeps at most one segment in memory. The manifest is at the start of a volume, but its content is known only at the
-end. So segments are first written to a temporary file beside the volume, and are copied behind the manifest when the
-export is complete.
+At most one segment is in memory. A volume starts with its manifest, whose content is known only at the end. Segments
+are therefore written to a temporary file next to the volume, and appended to the manifest when the export is complete.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from federation.events.chain import Signer
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from souverix.formats.bundle.encryption import GRANT_POSITION, encrypt, recipient_key_id
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import (
     ENCRYPTION_BYTES,
     MAX_CONTENT_BYTES,
@@ -33,14 +32,13 @@ from souverix.formats.bundle.layout import (
 )
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
 
-#: Compression level of segments. Events are similar to each other: level 1 reduces them to a fifth, as fast as the
-#: disk.
+#: Events are repetitive, so level 1 already compresses them about fivefold while keeping up with the disk.
 ZSTD_LEVEL = 1
 
-#: Smallest volume size, in bytes: some segments, and a manifest with many ranges.
+#: Minimum volume size, enough for a few segments and a large manifest.
 MIN_VOLUME_BYTES = 4 * 1024 * 1024
 
-#: Bytes copied at once.
+#: Buffer size for copying segments into a volume.
 COPY_BYTES = 1024 * 1024
 
 
@@ -57,11 +55,17 @@ class _Volume:
 
 
 class BundleWriter:
-    """Writes one export. `head` is the manifest without volumes, ranges, segments and encryption.
+    """Writes one bundle export.
 
-    Payloads come before everything else. The runs of each stream must be in order and without gaps. Raises `OSError`,
-    also for a full disk; then call `discard` to remove the temporary files. `recipient` is the audience's X25519 public
-    key; None: segments are not encrypted.
+    Add payloads before any other content. The event runs of each stream must be contiguous and in order. Methods raise
+    `OSError`, for example if the disk is full; call `discard` afterwards to remove the temporary files.
+
+    Args:
+        directory: Where to create the volumes and temporary files.
+        head: The manifest fields shared by all volumes. The writer adds volumes, ranges, segments and encryption.
+        signer: Signs each volume's manifest.
+        volume_bytes: Maximum volume size, or None for no size limit.
+        recipient: The recipient's X25519 public key, or None to leave segments unencrypted.
     """
 
     def __init__(
@@ -73,7 +77,7 @@ class BundleWriter:
         recipient: bytes | None = None,
     ) -> None:
         if volume_bytes is not None and volume_bytes < MIN_VOLUME_BYTES:
-            raise ValueError(f"a volume has at least {MIN_VOLUME_BYTES} bytes")
+            raise ValueError(f"the volume size must be at least {MIN_VOLUME_BYTES} bytes")
         self.events = 0
         self._directory = directory
         self._head = head
@@ -94,7 +98,7 @@ class BundleWriter:
         self._head.grant = data
 
     def put_payload(self, digest: str, size_bytes: int, offset: int, data: bytes) -> None:
-        """Adds the next bytes of a payload of this size. They begin at `offset`, and fit into a segment."""
+        """Adds the chunk at `offset` of a payload whose total size is `size_bytes`. `data` must fit in one segment."""
         volume = self._store(bundle_pb2.Content(payload=data))
         if not volume.payloads or volume.payloads[-1].digest != digest:
             volume.payloads.append(
@@ -118,7 +122,7 @@ class BundleWriter:
         self._content_bytes += len(chunk.data)
 
     def put_wanted_feeds(self, wanted: feeds_pb2.WantedFeeds) -> None:
-        """Adds the feeds that the exporter asks for."""
+        """Adds the list of advisory feeds that the exporter requests."""
         self._flush_if_full(wanted.ByteSize())
         self._content.wanted_feeds.CopyFrom(wanted)
 
@@ -126,15 +130,15 @@ class BundleWriter:
         """Writes the volumes, numbered from 1, and returns their paths.
 
         An export without events has one empty volume.
-        Raises `BundleRefused` if there are too many volumes.
+        Raises `InvalidBundle` if there are too many volumes.
         """
         self._flush()
         if not self._volumes:
             self._begin_volume()
         if len(self._volumes) > MAX_VOLUMES:
-            raise BundleRefused(
-                Reason.TOO_LARGE,
-                f"{len(self._volumes)} volumes are more than {MAX_VOLUMES}; choose a larger size",
+            raise InvalidBundle(
+                BundleErrorReason.TOO_LARGE,
+                f"too many volumes ({len(self._volumes)}, limit {MAX_VOLUMES}); increase the volume size",
             )
         return [self._finished(volume) for volume in self._volumes]
 
@@ -152,37 +156,38 @@ class BundleWriter:
             return
         volume = self._store(self._content, self._content_events)
         for run in self._content.runs:
-            _extend(volume.ranges, run)
+            _extend_ranges(volume.ranges, run)
         self._content = bundle_pb2.Content()
         self._content_bytes = self._content_events = 0
 
     def _store(self, content: bundle_pb2.Content, events: int = 0) -> _Volume:
         """Writes a segment. Returns its volume."""
-        plain = content.SerializeToString()
-        if len(plain) > MAX_CONTENT_BYTES:
-            raise BundleRefused(
-                Reason.TOO_LARGE, f"a run or value makes a segment of {len(plain)} bytes"
+        serialized = content.SerializeToString()
+        if len(serialized) > MAX_CONTENT_BYTES:
+            raise InvalidBundle(
+                BundleErrorReason.TOO_LARGE,
+                f"an event run or blob is too large for a bundle segment ({len(serialized)} bytes)",
             )
-        stored = self._compressor.compress(plain)
-        volume = self._volume_for(len(stored))
+        data = self._compressor.compress(serialized)
+        volume = self._volume_for(len(data))
         if self._recipient is not None:
-            place = (self._head.set_id, volume.number, len(volume.segments))
-            stored = encrypt(stored, self._recipient, *place)
+            position = (self._head.set_id, volume.number, len(volume.segments))
+            data = encrypt(data, self._recipient, *position)
         with volume.body.open("ab") as body:
-            body.write(stored)
-        volume.size += len(stored)
+            body.write(data)
+        volume.size += len(data)
         volume.segments.append(
             bundle_pb2.Segment(
-                size=len(stored),
-                sha256=hashlib.sha256(stored).digest(),
-                content_size=len(plain),
+                size=len(data),
+                sha256=hashlib.sha256(data).digest(),
+                content_size=len(serialized),
                 events=events,
             )
         )
         return volume
 
     def _volume_for(self, size: int) -> _Volume:
-        """The volume for a segment of `size` bytes: the last one, or a new one if it is full."""
+        """Returns the current volume if a segment of `size` bytes fits, and otherwise starts a new volume."""
         last = self._volumes[-1] if self._volumes else None
         max_bytes = self._volume_bytes
         if last is None or len(last.segments) == MAX_SEGMENTS:
@@ -190,7 +195,7 @@ class BundleWriter:
         if (
             max_bytes is not None
             and last.segments
-            and last.size + size + ENCRYPTION_BYTES + _manifest_bytes(last)
+            and last.size + size + ENCRYPTION_BYTES + _estimate_manifest_bytes(last)
             > max_bytes - self._head.ByteSize()
         ):
             return self._begin_volume()
@@ -205,7 +210,7 @@ class BundleWriter:
         return volume
 
     def _finished(self, volume: _Volume) -> Path:
-        """Writes a volume with its manifest, durably, and removes its temporary file."""
+        """Writes and fsyncs a volume with its manifest, then removes its temporary file."""
         manifest = bundle_pb2.Manifest()
         manifest.CopyFrom(self._head)
         manifest.volume = volume.number
@@ -223,8 +228,9 @@ class BundleWriter:
             signature=self._signer.sign(signed_form(serialized)),
         ).SerializeToString()
         if len(signed) > MAX_MANIFEST_BYTES:
-            raise BundleRefused(
-                Reason.TOO_LARGE, f"the manifest of {len(volume.ranges)} streams is too large"
+            raise InvalidBundle(
+                BundleErrorReason.TOO_LARGE,
+                f"the manifest is too large ({len(volume.ranges)} streams)",
             )
         path = self._directory / f"{self._head.set_id}-{volume.number:05}.svxb"
         with path.open("xb") as file, volume.body.open("rb") as body:
@@ -237,14 +243,12 @@ class BundleWriter:
         return path
 
 
-def _manifest_bytes(volume: _Volume) -> int:
-    """Estimated size of a volume's manifest, in bytes, without `head`: about 150 per range, 100 per payload and 60 per
-    segment.
-    """
+def _estimate_manifest_bytes(volume: _Volume) -> int:
+    """Estimates the size of the ranges, payloads and segments in a volume's manifest."""
     return 150 * len(volume.ranges) + 100 * len(volume.payloads) + 60 * len(volume.segments)
 
 
-def _extend(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb2.Run) -> None:
+def _extend_ranges(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb2.Run) -> None:
     """Adds a run of events to the ranges of its volume."""
     stream = stream_from_message(run.stream)
     stream_range = ranges.get(stream)
@@ -254,7 +258,8 @@ def _extend(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb2.Run) 
         )
     elif run.first_sequence != stream_range.last_sequence + 1:
         raise ValueError(
-            f"{stream} goes on at {run.first_sequence} after {stream_range.last_sequence}"
+            f"stream {stream} is not contiguous: event {run.first_sequence} follows event "
+            f"{stream_range.last_sequence}"
         )
     stream_range.last_sequence = run.seal.sequence
     stream_range.chain_hash = run.seal.chain_hash

@@ -55,7 +55,7 @@ class _Fetched:
         """Returns a document of the image. Raises PayloadUnusable, OSError."""
         with self._open(digest) as file:
             data = file.read(oci.MAX_DOCUMENT_BYTES)
-        if oci.digest_of(data) != digest:
+        if oci.compute_digest(data) != digest:
             raise self._damaged(digest)
         return data
 
@@ -87,7 +87,7 @@ def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, pa
     The archive has no index of platforms, so the container engine has no choice to make.
     """
     fetched = _Fetched(files)
-    image = oci.image_for(digest, oci_architecture(os.uname().machine), fetched.read)
+    image = oci.resolve_image(digest, oci_architecture(os.uname().machine), fetched.read)
     if image.id != image_id:
         raise oci.InvalidImage(
             f"the image id of {digest} on {image.architecture} is {image.id}, not {image_id}"

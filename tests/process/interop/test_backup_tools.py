@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from souverix.formats.backup.keys import (
-    key_file,
+    format_key_file,
     parse_recipient,
     read_key,
 )
@@ -33,7 +33,7 @@ def test_the_program_age_opens_our_backups_and_we_open_its_files(tmp_path: Path)
     def run(*command: str | Path, data: bytes = b"") -> bytes:
         return subprocess.run(command, input=data, check=True, capture_output=True).stdout
 
-    (tmp_path / "ours").write_bytes(key_file(KEY))
+    (tmp_path / "ours").write_bytes(format_key_file(KEY))
     assert run("age", "--decrypt", "--identity", tmp_path / "ours", data=ENCRYPTED) == PLAIN
 
     run("age-keygen", "--output", tmp_path / "theirs")

@@ -6,7 +6,7 @@ import hashlib
 import io
 from contextlib import closing
 
-from souverix.formats.backup.encryption import encryptor
+from souverix.formats.backup.encryption import create_encryptor
 from souverix.formats.backup.layout import (
     FORMAT_VERSION,
 )
@@ -40,7 +40,7 @@ def written(format_version: int = FORMAT_VERSION) -> bytes:
 
 
 def encrypted(data: bytes, *keys: EncryptionKey) -> bytes:
-    with closing(encryptor(key.public_key().public_bytes_raw() for key in keys)) as stream:
+    with closing(create_encryptor(key.public_key().public_bytes_raw() for key in keys)) as stream:
         return stream.update(data[:1000]) + stream.update(data[1000:]) + stream.update(b"")
 
 

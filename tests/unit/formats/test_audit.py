@@ -22,7 +22,7 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.root_succession import sign_succession
 from federation.writes.stream_revocation import last_valid_position, streams_in_subtree
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import AUDITORS, header, signed_form
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
@@ -101,8 +101,8 @@ class Tree:
     def verified(self, data: bytes) -> AuditReport:
         return verify_audit(io.BytesIO(data), self.root_key)
 
-    def refusal(self, data: bytes, root_key: bytes | None = None) -> Reason:
-        with pytest.raises(BundleRefused) as refused:
+    def refusal(self, data: bytes, root_key: bytes | None = None) -> BundleErrorReason:
+        with pytest.raises(InvalidBundle) as refused:
             verify_audit(io.BytesIO(data), root_key or self.root_key)
         return refused.value.reason
 
@@ -169,8 +169,8 @@ def test_what_a_controller_wrote_after_it_was_sealed_is_void_and_the_rest_stands
 
 def test_the_key_of_another_root_proves_nothing(tree: Tree) -> None:
     other = Ed25519Signer.generate().public_key
-    assert tree.refusal(tree.export(), other) is Reason.ROOT_UNKNOWN
-    assert tree.refusal(tree.export(), b"\0" * 32) is Reason.ROOT_UNKNOWN
+    assert tree.refusal(tree.export(), other) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.refusal(tree.export(), b"\0" * 32) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_every_root_of_the_chain_proves_an_export_and_no_other_does(tree: Tree) -> None:
@@ -184,14 +184,14 @@ def test_every_root_of_the_chain_proves_an_export_and_no_other_does(tree: Tree) 
         report = verify_audit(io.BytesIO(data), root.public_key)
         assert report.first_fault is None
         assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
-    assert tree.refusal(data, Ed25519Signer.generate().public_key) is Reason.ROOT_UNKNOWN
+    assert tree.refusal(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_a_later_root_proves_nothing_where_the_export_leaves_its_chain_out(tree: Tree) -> None:
     new = Ed25519Signer.generate()
     tree.root.rotate_root(new)
     without = tree.export(chain=())
-    assert tree.refusal(without, new.public_key) is Reason.ROOT_UNKNOWN
+    assert tree.refusal(without, new.public_key) is BundleErrorReason.ROOT_UNKNOWN
     assert verify_audit(io.BytesIO(without), tree.root_key).first_fault is None
 
 
@@ -202,10 +202,12 @@ def test_an_export_with_a_chain_that_the_root_did_not_sign_is_refused(tree: Tree
     forged = sign_succession([], named, thief, new)
     forged.old_public_key = tree.root_key
     for chain in ([forged], [*tree.root.state.keys.roots.successions, forged]):
-        assert tree.refusal(tree.export(chain=chain)) is Reason.ROOT_CHAIN_INVALID
+        assert tree.refusal(tree.export(chain=chain)) is BundleErrorReason.ROOT_CHAIN_INVALID
     of_the_thief = sign_succession([], named, thief, Ed25519Signer.generate())
     for key in (tree.root_key, new.public_key):
-        assert tree.refusal(tree.export(chain=[of_the_thief]), key) is Reason.ROOT_UNKNOWN
+        assert (
+            tree.refusal(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
+        )
 
 
 def test_a_chain_that_contradicts_the_facts_is_found(tree: Tree) -> None:
@@ -219,7 +221,7 @@ def test_a_chain_that_contradicts_the_facts_is_found(tree: Tree) -> None:
 
 
 def test_a_bundle_for_a_controller_is_no_export(tree: Tree) -> None:
-    assert tree.refusal(tree.export(audience="region-a-control")) is Reason.NOT_AN_AUDIT
+    assert tree.refusal(tree.export(audience="region-a-control")) is BundleErrorReason.NOT_AN_AUDIT
 
 
 # Whoever has the file changes it.
@@ -236,14 +238,17 @@ def test_every_turned_bit_is_found(tree: Tree) -> None:
 def test_every_cut_and_every_addition_is_found(tree: Tree) -> None:
     data = tree.export()
     for size in range(0, len(data), max(1, len(data) // 50)):
-        assert tree.refusal(data[:size]) in (Reason.TRUNCATED, Reason.NOT_A_BUNDLE), size
-    assert tree.refusal(data + b"\0") is Reason.TRAILING_BYTES
+        assert tree.refusal(data[:size]) in (
+            BundleErrorReason.TRUNCATED,
+            BundleErrorReason.NOT_A_BUNDLE,
+        ), size
+    assert tree.refusal(data + b"\0") is BundleErrorReason.TRAILING_BYTES
 
 
 def test_a_stream_cannot_be_dropped_by_whoever_has_not_the_exporters_key(tree: Tree) -> None:
     runs = [run for run in tree.runs() if not is_of(run, ZONE_AUDIT)]
     stranger = MemoryController(tree.root.name, "global", tree.root.root_signer)
-    assert tree.refusal(tree.export(runs, by=stranger)) is Reason.KEY_UNKNOWN
+    assert tree.refusal(tree.export(runs, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
     less = tree.export(runs)
     said = manifest_of(less).SerializeToString()
     signed = bundle_pb2.SignedManifest(
@@ -252,13 +257,13 @@ def test_a_stream_cannot_be_dropped_by_whoever_has_not_the_exporters_key(tree: T
         signature=stranger.signer.sign(signed_form(said)),
     ).SerializeToString()
     data = header(len(signed)) + signed + segments_of(less)
-    assert tree.refusal(data) is Reason.SIGNATURE_INVALID
+    assert tree.refusal(data) is BundleErrorReason.SIGNATURE_INVALID
 
 
 def test_one_that_serves_another_domain_cannot_sign_for_it(tree: Tree) -> None:
     liar = MemoryController("edge-a1-control", "global", tree.root.root_signer)
     liar.signer = tree.zone.signer
-    assert tree.refusal(tree.export(by=liar)) is Reason.KEY_UNKNOWN
+    assert tree.refusal(tree.export(by=liar)) is BundleErrorReason.KEY_UNKNOWN
 
 
 # The exporter itself is in hostile hands: it signs what it likes.
@@ -375,14 +380,14 @@ def test_runs_in_another_order_are_refused(tree: Tree) -> None:
         runs[places[0]].CopyFrom(runs[places[1]])
         runs[places[1]].CopyFrom(one)
 
-    assert tree.refusal(with_runs_changed(tree, swap)) is Reason.MANIFEST_MISMATCH
+    assert tree.refusal(with_runs_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_an_entry_left_out_in_the_midst_is_refused(tree: Tree) -> None:
     def leave_out(places: list[int], runs: Any) -> None:
         del runs[places[1]]
 
-    assert tree.refusal(with_runs_changed(tree, leave_out)) is Reason.MANIFEST_MISMATCH
+    assert tree.refusal(with_runs_changed(tree, leave_out)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:

@@ -14,19 +14,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from souverix.formats.backup.encryption import MAGIC, decrypted, encryptor
+from souverix.formats.backup.encryption import MAGIC, create_encryptor, decrypt_file
 from souverix.formats.backup.keys import (
+    format_identity,
+    format_key_file,
     format_recipient,
-    identity_of,
-    key_file,
     parse_recipient,
     read_key,
 )
 from souverix.formats.backup.layout import (
+    CHUNK_BYTES,
     FORMAT_VERSION,
-    PIECE_BYTES,
     BackupEncrypted,
-    BackupRefused,
+    InvalidBackup,
     file_name,
 )
 from souverix.formats.backup.reader import BackupReader
@@ -52,7 +52,7 @@ def test_a_backup_is_read_as_it_was_written() -> None:
 
 def test_members_that_nobody_reads_are_verified_too() -> None:
     assert [member.name for member in BackupReader(io.BytesIO(PLAIN)).members()] == [*MEMBERS]
-    with pytest.raises(BackupRefused, match="damaged in blobs/"):
+    with pytest.raises(InvalidBackup, match="damaged in blobs/"):
         for _ in BackupReader(io.BytesIO(PLAIN.replace(b"blobblob", b"blobBlob", 1))).members():
             pass
 
@@ -63,7 +63,7 @@ def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
     assert read(ENCRYPTED, SECOND_KEY) == MEMBERS
     with pytest.raises(BackupEncrypted):
         read(ENCRYPTED)
-    with pytest.raises(BackupRefused, match="does not open the backup"):
+    with pytest.raises(InvalidBackup, match="does not open the backup"):
         read(ENCRYPTED, EncryptionKey.generate())
     assert "age" not in [thread.name for thread in threading.enumerate()]
 
@@ -74,32 +74,32 @@ def test_keys_are_written_as_age_writes_them(
 ) -> None:
     key = EncryptionKey.from_private_bytes(raw)
     public = key.public_key().public_bytes_raw()
-    recipient = str(pyrage.x25519.Identity.from_str(identity_of(key)).to_public())
+    recipient = str(pyrage.x25519.Identity.from_str(format_identity(key)).to_public())
     assert format_recipient(public) == recipient
     assert parse_recipient(recipient) == public
-    assert read_key(key_file(key)).public_key() == key.public_key()
+    assert read_key(format_key_file(key)).public_key() == key.public_key()
 
 
 def test_what_is_no_key_is_refused() -> None:
     recipient = format_recipient(KEY.public_key().public_bytes_raw())
-    for text in ("", "age1", recipient[:-1], identity_of(KEY), format_recipient(bytes(32))):
+    for text in ("", "age1", recipient[:-1], format_identity(KEY), format_recipient(bytes(32))):
         with pytest.raises(KeyUnreadable):
             parse_recipient(text)
-    for data in (b"", b"\xff", recipient.encode(), key_file(KEY) * 2):
+    for data in (b"", b"\xff", recipient.encode(), format_key_file(KEY) * 2):
         with pytest.raises(KeyUnreadable):
             read_key(data)
 
 
 def test_memory_does_not_grow_with_a_backup(tmp_path: Path) -> None:
-    piece, count = bytes(PIECE_BYTES), 24
+    piece, count = bytes(CHUNK_BYTES), 24
     tracemalloc.start()
     try:
         with (tmp_path / "large").open("w+b") as file:
-            with closing(encryptor([KEY.public_key().public_bytes_raw()])) as stream:
+            with closing(create_encryptor([KEY.public_key().public_bytes_raw()])) as stream:
                 file.writelines(stream.update(each) for each in [piece] * count + [b""])
             file.seek(0)
-            assert sum(map(len, decrypted(file, KEY))) == count * PIECE_BYTES
-        assert tracemalloc.get_traced_memory()[1] < 8 * PIECE_BYTES
+            assert sum(map(len, decrypt_file(file, KEY))) == count * CHUNK_BYTES
+        assert tracemalloc.get_traced_memory()[1] < 8 * CHUNK_BYTES
     finally:
         tracemalloc.stop()
 
@@ -116,7 +116,7 @@ def test_a_backup_that_ends_too_early_is_refused_wherever_it_ends(
     with tarfile.open(fileobj=io.BytesIO(PLAIN)) as archive:
         ends |= {entry.offset for entry in archive} if key is None else set()
     for end in ends:
-        with pytest.raises(BackupRefused):
+        with pytest.raises(InvalidBackup):
             read(data[:end], key)
 
 
@@ -124,7 +124,7 @@ def test_an_encrypted_backup_cannot_be_cut_off_between_two_pieces_or_prolonged()
     # The header, a nonce, and a chunk with its tag.
     end = ENCRYPTED.index(b"\n", ENCRYPTED.index(b"\n--- ") + 1) + 1 + 16 + 64 * 1024 + 16
     for data in (ENCRYPTED[:end], ENCRYPTED + b"more"):
-        with pytest.raises(BackupRefused, match="truncated or damaged"):
+        with pytest.raises(InvalidBackup, match="truncated or damaged"):
             read(data, KEY)
 
 
@@ -135,7 +135,7 @@ def test_a_changed_byte_is_noticed(data: bytes, key: EncryptionKey | None) -> No
         changed[at] ^= 0x55
         try:
             assert read(bytes(changed), key) == MEMBERS, at
-        except BackupRefused:
+        except InvalidBackup:
             continue
         # Only what tar does not use can differ: the blanks after a member.
         assert key is None, at
@@ -144,21 +144,21 @@ def test_a_changed_byte_is_noticed(data: bytes, key: EncryptionKey | None) -> No
 
 def test_other_files_are_refused() -> None:
     for data in (b"", b"hello", bytes(10_000), MAGIC, MAGIC + b"\xff" * 100_000):
-        with pytest.raises(BackupRefused):
+        with pytest.raises(InvalidBackup):
             BackupReader(io.BytesIO(data), KEY)
     other = io.BytesIO()
     with tarfile.open(fileobj=other, mode="w") as archive:
         archive.addfile(tarfile.TarInfo("other"))
-    with pytest.raises(BackupRefused, match="not a backup"):
+    with pytest.raises(InvalidBackup, match="not a backup"):
         BackupReader(other)
 
 
 def test_a_manifest_that_is_no_text_is_refused() -> None:
-    with pytest.raises(BackupRefused, match="its manifest cannot be read"):
+    with pytest.raises(InvalidBackup, match="its manifest cannot be read"):
         BackupReader(io.BytesIO(PLAIN.replace(b"region-a", b"\xffegion-a", 1)))
 
 
 @pytest.mark.parametrize("version", [0, FORMAT_VERSION + 1])
 def test_a_backup_of_another_format_is_refused(version: int) -> None:
-    with pytest.raises(BackupRefused, match=f"has format {version}, .* take a new backup"):
+    with pytest.raises(InvalidBackup, match=f"has format {version}, .* take a new backup"):
         read(written(version), KEY)

@@ -23,7 +23,7 @@ def two_platforms(blobs: Blobs) -> str:
 def test_one_platform_is_read_without_the_blobs_of_another() -> None:
     blobs = Blobs()
     digest = two_platforms(blobs)
-    amd64, arm64 = oci.images_in(digest, blobs.__getitem__)
+    amd64, arm64 = oci.resolve_images(digest, blobs.__getitem__)
     assert (amd64.architecture, arm64.architecture) == ("amd64", "arm64")
     assert (len(amd64.layers), len(amd64.blobs), amd64.blobs[0].digest) == (3, 5, digest)
     assert {blob.digest: blob.size_bytes for blob in amd64.blobs + arm64.blobs} == {
@@ -70,7 +70,7 @@ def test_entries_that_are_no_images_for_linux_are_passed_over() -> None:
         entry("linux", "arm64", "v8"),
         entry("linux", "arm64"),
     )
-    found = [image.architecture for image in oci.images_in(digest, blobs.__getitem__)]
+    found = [image.architecture for image in oci.resolve_images(digest, blobs.__getitem__)]
     assert found == ["arm/v6", "arm", "arm64"]
 
 
@@ -90,5 +90,5 @@ def test_a_malformed_document_raises_only_invalid_image(data: st.DataObject) -> 
         part = part[key]
     part[key] = data.draw(VALUES)
     with contextlib.suppress(oci.InvalidImage):
-        (image,) = oci.images_in(blobs.add("", document)["digest"], blobs.__getitem__)
+        (image,) = oci.resolve_images(blobs.add("", document)["digest"], blobs.__getitem__)
         assert {blob.digest for blob in image.blobs} <= set(blobs)

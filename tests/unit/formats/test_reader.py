@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import MAX_SUCCESSIONS, sign_succession
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import (
     HEADER_BYTES,
     MAGIC,
@@ -41,8 +41,10 @@ def data(export: Export) -> bytes:
     return volume.read_bytes()
 
 
-def reason_of(export: Export, data: bytes, private: X25519PrivateKey | None = None) -> Reason:
-    with pytest.raises(BundleRefused) as refused:
+def reason_of(
+    export: Export, data: bytes, private: X25519PrivateKey | None = None
+) -> BundleErrorReason:
+    with pytest.raises(InvalidBundle) as refused:
         export.read(data, private)
     return refused.value.reason
 
@@ -65,24 +67,24 @@ def with_content(
 
 
 def test_what_is_no_bundle_is_called_so(export: Export, data: bytes) -> None:
-    assert reason_of(export, b"") is Reason.NOT_A_BUNDLE
-    assert reason_of(export, MAGIC) is Reason.NOT_A_BUNDLE
-    assert reason_of(export, b"PK\x03\x04" + data) is Reason.NOT_A_BUNDLE
+    assert reason_of(export, b"") is BundleErrorReason.NOT_A_BUNDLE
+    assert reason_of(export, MAGIC) is BundleErrorReason.NOT_A_BUNDLE
+    assert reason_of(export, b"PK\x03\x04" + data) is BundleErrorReason.NOT_A_BUNDLE
 
 
 @pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
 def test_another_version_is_not_guessed_at(export: Export, data: bytes, version: int) -> None:
     other = data[: len(MAGIC)] + bytes([version]) + data[len(MAGIC) + 1 :]
-    assert reason_of(export, other) is Reason.VERSION_UNKNOWN
+    assert reason_of(export, other) is BundleErrorReason.VERSION_UNKNOWN
 
 
 def test_a_length_beyond_the_limit_is_not_read(export: Export, data: bytes) -> None:
-    assert reason_of(export, header(MAX_MANIFEST_BYTES + 1) + data) is Reason.TOO_LARGE
+    assert reason_of(export, header(MAX_MANIFEST_BYTES + 1) + data) is BundleErrorReason.TOO_LARGE
 
 
 def test_a_file_cut_off_anywhere_is_refused(export: Export, data: bytes) -> None:
     for size in range(HEADER_BYTES, len(data)):
-        assert reason_of(export, data[:size]) is Reason.TRUNCATED, size
+        assert reason_of(export, data[:size]) is BundleErrorReason.TRUNCATED, size
 
 
 def test_a_chain_of_roots_that_is_none_is_refused_though_the_manifest_is_signed(
@@ -104,16 +106,16 @@ def test_a_chain_of_roots_that_is_none_is_refused_though_the_manifest_is_signed(
     endless.root_chain.extend([chain[1]] * MAX_SUCCESSIONS)
     for wrong in (cut, forged, named, endless):
         again = export.signed_again(data, wrong)
-        assert reason_of(export, again) is Reason.ROOT_CHAIN_INVALID
+        assert reason_of(export, again) is BundleErrorReason.ROOT_CHAIN_INVALID
 
 
 def test_bytes_behind_the_last_segment_are_refused(export: Export, data: bytes) -> None:
-    assert reason_of(export, data + b"\0") is Reason.TRAILING_BYTES
+    assert reason_of(export, data + b"\0") is BundleErrorReason.TRAILING_BYTES
 
 
 def test_a_key_that_is_not_known_makes_nothing_good(export: Export, data: bytes) -> None:
     forged = export.signed_again(data, manifest_of(data), Ed25519Signer.generate())
-    assert reason_of(export, forged) is Reason.KEY_UNKNOWN
+    assert reason_of(export, forged) is BundleErrorReason.KEY_UNKNOWN
 
 
 def test_a_manifest_that_names_another_exporter_is_not_that_ones(
@@ -121,14 +123,14 @@ def test_a_manifest_that_names_another_exporter_is_not_that_ones(
 ) -> None:
     manifest = manifest_of(data)
     manifest.exporter = "global-control"
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.KEY_UNKNOWN
+    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.KEY_UNKNOWN
 
 
 def test_a_manifest_changed_after_it_was_signed_is_refused(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     before, after = manifest.audience.encode(), b"edge-zone-a2-control"
     assert len(before) == len(after)
-    assert reason_of(export, data.replace(before, after)) is Reason.SIGNATURE_INVALID
+    assert reason_of(export, data.replace(before, after)) is BundleErrorReason.SIGNATURE_INVALID
 
 
 def test_a_segment_of_another_file_is_refused(export: Export, data: bytes) -> None:
@@ -137,7 +139,10 @@ def test_a_segment_of_another_file_is_refused(export: Export, data: bytes) -> No
     path.unlink()
     [other] = export.written()
     mixed = data[: len(data) - len(segments_of(data))] + segments_of(other.read_bytes())
-    assert reason_of(export, mixed) in (Reason.HASH_MISMATCH, Reason.TRUNCATED)
+    assert reason_of(export, mixed) in (
+        BundleErrorReason.HASH_MISMATCH,
+        BundleErrorReason.TRUNCATED,
+    )
 
 
 @pytest.mark.parametrize(
@@ -148,13 +153,13 @@ def test_volumes_that_cannot_be_are_refused(
 ) -> None:
     manifest = manifest_of(data)
     manifest.volume, manifest.volumes = volume, volumes
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.MALFORMED
+    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MALFORMED
 
 
 def test_a_segment_that_says_it_is_huge_is_not_unpacked(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.segments[0].content_size = MAX_CONTENT_BYTES + 1
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.TOO_LARGE
+    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.TOO_LARGE
 
 
 def test_a_compressed_bomb_is_not_unpacked(export: Export, data: bytes) -> None:
@@ -165,34 +170,40 @@ def test_a_compressed_bomb_is_not_unpacked(export: Export, data: bytes) -> None:
     manifest.segments[0].content_size = MAX_CONTENT_BYTES
     again = export.signed_again(data, manifest)
     hostile = again[: len(again) - len(segments_of(again))] + bomb
-    assert reason_of(export, hostile) is Reason.MANIFEST_MISMATCH
+    assert reason_of(export, hostile) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_a_range_named_twice_or_backwards_is_refused(export: Export, data: bytes) -> None:
     twice = manifest_of(data)
     twice.ranges.append(twice.ranges[0])
-    assert reason_of(export, export.signed_again(data, twice)) is Reason.MALFORMED
+    assert reason_of(export, export.signed_again(data, twice)) is BundleErrorReason.MALFORMED
     backwards = manifest_of(data)
     backwards.ranges[0].first_sequence = backwards.ranges[0].last_sequence + 1
-    assert reason_of(export, export.signed_again(data, backwards)) is Reason.MALFORMED
+    assert reason_of(export, export.signed_again(data, backwards)) is BundleErrorReason.MALFORMED
 
 
 def test_runs_beside_the_declared_ranges_are_refused(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     del manifest.ranges[0]
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.MANIFEST_MISMATCH
+    assert (
+        reason_of(export, export.signed_again(data, manifest))
+        is BundleErrorReason.MANIFEST_MISMATCH
+    )
 
 
 def test_a_range_that_is_not_reached_is_refused(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].last_sequence += 1
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.MANIFEST_MISMATCH
+    assert (
+        reason_of(export, export.signed_again(data, manifest))
+        is BundleErrorReason.MANIFEST_MISMATCH
+    )
 
 
 def test_a_head_that_is_not_the_one_declared_is_refused(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].chain_hash = bytes(32)
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.CHAIN_BROKEN
+    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.CHAIN_BROKEN
 
 
 def test_an_event_changed_by_the_exporter_breaks_the_chain(export: Export, data: bytes) -> None:
@@ -200,14 +211,16 @@ def test_an_event_changed_by_the_exporter_breaks_the_chain(export: Export, data:
         run = next(run for run in content.runs if run.first_sequence > 1)
         run.events[0] = run.events[0] + b"\x30\x01"
 
-    assert reason_of(export, with_content(export, data, change)) is Reason.CHAIN_BROKEN
+    assert reason_of(export, with_content(export, data, change)) is BundleErrorReason.CHAIN_BROKEN
 
 
 def test_a_run_left_out_by_the_exporter_is_missed(export: Export, data: bytes) -> None:
     def change(content: bundle_pb2.Content) -> None:
         del content.runs[-2]
 
-    assert reason_of(export, with_content(export, data, change)) is Reason.MANIFEST_MISMATCH
+    assert (
+        reason_of(export, with_content(export, data, change)) is BundleErrorReason.MANIFEST_MISMATCH
+    )
 
 
 def test_payloads_that_are_not_as_declared_are_refused(export: Export, data: bytes) -> None:
@@ -224,8 +237,8 @@ def test_payloads_that_are_not_as_declared_are_refused(export: Export, data: byt
         content.Clear()
         beside_events(content)
 
-    assert reason_of(export, manifest(0)) is Reason.MALFORMED
-    assert reason_of(export, manifest(11)) is Reason.MALFORMED
+    assert reason_of(export, manifest(0)) is BundleErrorReason.MALFORMED
+    assert reason_of(export, manifest(11)) is BundleErrorReason.MALFORMED
     for hostile in (
         manifest(10),
         with_content(export, data, alone),
@@ -233,15 +246,15 @@ def test_payloads_that_are_not_as_declared_are_refused(export: Export, data: byt
         with_content(export, manifest(9), alone),
         with_content(export, manifest(10, 1), alone),
     ):
-        assert reason_of(export, hostile) is Reason.MANIFEST_MISMATCH
+        assert reason_of(export, hostile) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_an_encrypted_file_needs_the_key_it_was_made_for(export: Export) -> None:
     private = X25519PrivateKey.generate()
     [volume] = export.written(private)
     data = volume.read_bytes()
-    assert reason_of(export, data) is Reason.NOT_DECRYPTABLE
-    assert reason_of(export, data, X25519PrivateKey.generate()) is Reason.NOT_DECRYPTABLE
+    assert reason_of(export, data) is BundleErrorReason.NOT_DECRYPTABLE
+    assert reason_of(export, data, X25519PrivateKey.generate()) is BundleErrorReason.NOT_DECRYPTABLE
 
 
 def test_an_encrypted_segment_cannot_take_another_ones_place(export: Export) -> None:
@@ -252,7 +265,7 @@ def test_an_encrypted_segment_cannot_take_another_ones_place(export: Export) -> 
     manifest = manifest_of(data)
     manifest.volume, manifest.volumes = 2, 2
     again = export.signed_again(data, manifest)
-    assert reason_of(export, again, private) is Reason.NOT_DECRYPTABLE
+    assert reason_of(export, again, private) is BundleErrorReason.NOT_DECRYPTABLE
 
 
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "encrypted"])
@@ -267,7 +280,7 @@ def test_no_mutation_of_a_file_is_read_to_its_end(export: Export, *, encrypted: 
             continue
         try:
             export.read(mutant, private)
-        except BundleRefused:
+        except InvalidBundle:
             continue
         pytest.fail(f"mutant {number} of seed {SEED} was taken")
 

@@ -18,7 +18,7 @@ from federation.rules.root_succession import (
 from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
-    RootFileRefused,
+    InvalidRootFile,
     extend_chain,
     read_chain,
     read_genesis,
@@ -50,17 +50,17 @@ def test_the_longest_chain_fits_its_file() -> None:
         before.append(sign_succession(before, genesis_hash(GENESIS), old, new))
     chain = extend_chain(before, GENESIS, *keys[-2:])
     assert len(chain.SerializeToString()) <= MAX_CHAIN_BYTES
-    with pytest.raises(RootFileRefused, match="ROOT_SUCCESSION_TOO_MANY"):
+    with pytest.raises(InvalidRootFile, match="ROOT_SUCCESSION_TOO_MANY"):
         extend_chain(chain.successions, GENESIS, keys[-1], Ed25519PrivateKey.generate())
 
 
 def test_only_the_root_at_the_end_names_the_next_one() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
-    with pytest.raises(RootFileRefused, match="the chain ends with root " + raw(SECOND).hex()):
+    with pytest.raises(InvalidRootFile, match="the chain ends with root " + raw(SECOND).hex()):
         extend_chain(once.successions, GENESIS, FIRST, THIRD)
-    with pytest.raises(RootFileRefused, match="missing a valid signature"):
+    with pytest.raises(InvalidRootFile, match="missing a valid signature"):
         extend_chain([], GENESIS, SECOND, THIRD)
-    with pytest.raises(RootFileRefused, match="ROOT_RETURNS"):
+    with pytest.raises(InvalidRootFile, match="ROOT_RETURNS"):
         extend_chain(once.successions, GENESIS, SECOND, FIRST)
 
 
@@ -69,7 +69,7 @@ def test_the_genesis_must_be_the_chains() -> None:
     another = create_genesis(
         Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global"
     )
-    with pytest.raises(RootFileRefused, match="the genesis is of another root or federation"):
+    with pytest.raises(InvalidRootFile, match="the genesis is of another root or federation"):
         extend_chain(once.successions, another, SECOND, THIRD)
 
 
@@ -77,7 +77,7 @@ def test_the_genesis_must_be_the_chains() -> None:
     "data", [b"", b"\xff", b"no chain", GENESIS.SerializeToString(), bytes(MAX_CHAIN_BYTES + 1)]
 )
 def test_what_is_no_chain_is_not_read(data: bytes) -> None:
-    with pytest.raises(RootFileRefused):
+    with pytest.raises(InvalidRootFile):
         read_chain(data)
 
 
@@ -91,5 +91,5 @@ def test_what_is_no_chain_is_not_read(data: bytes) -> None:
     ],
 )
 def test_what_is_no_genesis_is_not_read(data: bytes) -> None:
-    with pytest.raises(RootFileRefused):
+    with pytest.raises(InvalidRootFile):
         read_genesis(data)

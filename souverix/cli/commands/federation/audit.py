@@ -25,7 +25,7 @@ from souverix.cli.results import Columns, field_columns, present, show_table, st
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
-from souverix.formats.bundle.errors import BundleRefused
+from souverix.formats.bundle.errors import InvalidBundle
 from souverix.formats.bundle.root_chain import root_keys
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import option
@@ -387,7 +387,7 @@ def _verify_file(
         task = progress.add_task("audit events", total=None)
         try:
             report = verify_audit(file, root_key, lambda n: progress.advance(task, n))
-        except BundleRefused as error:
+        except InvalidBundle as error:
             raise to_integrity_error(path, error) from error
     if session.output.is_table:
         _show_export_report(session, path, report)

@@ -24,7 +24,7 @@ from souverix.cli.output.times import format_time
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats.backup import keys
-from souverix.formats.backup.layout import BackupEncrypted, BackupRefused, file_name
+from souverix.formats.backup.layout import BackupEncrypted, InvalidBackup, file_name
 from souverix.formats.backup.reader import BackupReader
 from souverix.formatting import counted
 from souverix.settings.options import option
@@ -216,7 +216,7 @@ def new_key(session: Session, path: Path) -> None:
     souverixctl backup new-key /media/safe/backup-key.txt
     """
     key = EncryptionKey.generate()
-    write_file(path, keys.key_file(key), private=True, replace=False)
+    write_file(path, keys.format_key_file(key), private=True, replace=False)
     session.output.line(keys.format_recipient(key.public_key().public_bytes_raw()))
     session.output.note(f"private key written to {path}")
 
@@ -232,7 +232,7 @@ def _open_backup(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
             raise BadInput(
                 f"{path} is encrypted", "pass the private key with --key-file"
             ) from error
-        except BackupRefused as error:
+        except InvalidBackup as error:
             raise IntegrityError(f"{path}: {error}") from error
 
 

@@ -22,7 +22,7 @@ from souverix.cli.requests import fill
 from souverix.cli.results import enum_cell, present
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError, Refused
-from souverix.formats.bundle.errors import BundleRefused
+from souverix.formats.bundle.errors import InvalidBundle
 from souverix.formatting import counted, enum_field_name
 from souverix.internal.v1 import bundle_pb2
 from souverix.settings.options import option
@@ -317,10 +317,10 @@ def _read_manifest(path: Path) -> bundle_pb2.Manifest:
     rejection.
     """
     # Imported lazily, because many commands load this module and few need cryptography.
-    from souverix.formats.bundle.reader import unverified_manifest
+    from souverix.formats.bundle.reader import read_unverified_manifest
 
-    with path.open("rb") as file, suppress(BundleRefused):
-        return unverified_manifest(file)
+    with path.open("rb") as file, suppress(InvalidBundle):
+        return read_unverified_manifest(file)
     return bundle_pb2.Manifest()
 
 

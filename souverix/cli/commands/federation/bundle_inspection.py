@@ -23,7 +23,7 @@ from souverix.cli.output.times import format_time
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.formats.bundle.encryption import recipient_key_id
-from souverix.formats.bundle.errors import BundleRefused
+from souverix.formats.bundle.errors import InvalidBundle
 from souverix.formats.bundle.reader import BundleReader, open_with_key
 from souverix.formats.bundle.root_chain import root_keys
 from souverix.formatting import counted
@@ -73,7 +73,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
         with path.open("rb") as file:
             try:
                 manifest = BundleReader(file, _AcceptAllVerifier()).manifest
-            except BundleRefused as error:
+            except InvalidBundle as error:
                 raise to_integrity_error(path, error) from error
         if session.output.is_table:
             _show_manifest(session, path, manifest)
@@ -89,7 +89,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
             write_file(chain_file, chain.SerializeToString(), private=False, replace=False)
 
 
-def to_integrity_error(path: Path, error: BundleRefused) -> IntegrityError:
+def to_integrity_error(path: Path, error: InvalidBundle) -> IntegrityError:
     """Converts a bundle rejection into a `IntegrityError` error."""
     return IntegrityError(
         f"{path}: {error.reason.value}: {error}",
@@ -169,7 +169,7 @@ def verify(
                 reader = open_with_key(file, exporter_key)
                 for content in reader.contents(private_key):
                     event_count += sum(len(run.events) for run in content.runs)
-            except BundleRefused as error:
+            except InvalidBundle as error:
                 raise to_integrity_error(path, error) from error
         session.output.line(f"{path}: valid, {counted(event_count, 'event')}")
         if reader.manifest.root_chain:

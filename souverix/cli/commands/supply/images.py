@@ -232,7 +232,9 @@ class _ImageImporter:
             return
         envelope = prepare_envelope(self._session, signed.document, self._domain, envelopes)
         envelope.certificates.extend(signed.certificates)
-        if all(existing.blob.digest != oci.digest_of(signed.document) for existing in envelopes):
+        if all(
+            existing.blob.digest != oci.compute_digest(signed.document) for existing in envelopes
+        ):
             envelopes.append(envelope)
 
     def _add_sbom(
@@ -240,7 +242,7 @@ class _ImageImporter:
     ) -> None:
         """Attaches at most one SBOM, because attestations for two would conflict. An SBOM attached earlier is kept."""
         for sbom in sboms:
-            if target.sbom.digest not in ("", oci.digest_of(sbom.document)):
+            if target.sbom.digest not in ("", oci.compute_digest(sbom.document)):
                 self._session.output.note(
                     f"skipped an additional SBOM for {target.digest[:19]}: only one SBOM can be attached"
                 )

@@ -24,7 +24,7 @@ from souverix.client.errors import BadInput
 from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
-    RootFileRefused,
+    InvalidRootFile,
     extend_chain,
     read_chain,
     read_genesis,
@@ -99,7 +99,7 @@ def rotate(
         new_chain = extend_chain(
             successions, bootstrap_record, _load_root_key(old_key), _load_root_key(new_key)
         )
-    except RootFileRefused as error:
+    except InvalidRootFile as error:
         raise BadInput(
             str(error),
             "check that --old-key is the latest root key, and that --chain and --genesis belong to "
@@ -175,7 +175,7 @@ def verify(session: Session, file: Path, root_key: bytes | None) -> None:
     """
     try:
         root_chain = read_chain(read_bounded(file, MAX_CHAIN_BYTES))
-    except RootFileRefused as error:
+    except InvalidRootFile as error:
         raise IntegrityError(
             f"{file}: {error}", "download the chain again: souverixctl pki root chain --out FILE"
         ) from error
@@ -207,7 +207,7 @@ def _parse_file(path: Path, max_bytes: int, parse: Callable[[bytes], T]) -> T:
     """Reads and parses a file of at most `max_bytes` bytes. Raises `BadInput`."""
     try:
         return parse(read_bounded(path, max_bytes))
-    except RootFileRefused as error:
+    except InvalidRootFile as error:
         raise BadInput(f"{path}: {error}") from error
 
 

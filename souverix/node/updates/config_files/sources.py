@@ -13,7 +13,7 @@ from pathlib import Path
 from souverix.manifest.declaration import (
     FileDeclaration,
     Manifest,
-    merged_templates,
+    merge_templates,
     parse_manifest,
     split_configuration,
 )
@@ -51,7 +51,7 @@ class Sources:
     def templates(self, *, is_pinned: bool) -> dict[str, str]:
         """Returns all templates by path, if the policy may give those that it gives."""
         allowed = self.manifest.policy_files
-        return merged_templates(
+        return merge_templates(
             self._of_release, self._of_policy, allowed if allowed or is_pinned else None
         )
 

@@ -14,7 +14,7 @@ from federation.rules import key_proofs
 from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.state import FederationState
 from federation.writes.stream_revocation import build_key_grant
-from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import header, signed_form
 from souverix.internal.v1 import bundle_pb2
 from souverix.internal.v1.facts_pb2 import KeyEndorsement
@@ -50,7 +50,7 @@ def proof_in(state: FederationState, key: Ed25519Signer) -> list[KeyEndorsement]
 
 async def rejection(
     importer: MemoryController, key: Ed25519Signer, proof: Sequence[KeyEndorsement]
-) -> Reason | None:
+) -> BundleErrorReason | None:
     """Returns why an empty bundle of the zone that is signed with `key` is rejected, or None if it is accepted."""
     manifest = bundle_pb2.Manifest(
         exporter=CONTROLLER,
@@ -66,7 +66,7 @@ async def rejection(
     ).SerializeToString()
     try:
         await open_bundle(io.BytesIO(header(len(signed)) + signed), importer.state, None)
-    except BundleRefused as error:
+    except InvalidBundle as error:
         return error.reason
     return None
 
@@ -78,10 +78,10 @@ async def test_every_link_must_be_present_and_authentic(
         zone.rotate_key()
     proof = proof_in(zone.state, zone.signer)
     assert await rejection(root, zone.signer, proof) is None
-    assert await rejection(root, zone.signer, proof[::2]) is Reason.KEY_UNKNOWN
-    assert await rejection(root, thief, proof) is Reason.KEY_UNKNOWN
+    assert await rejection(root, zone.signer, proof[::2]) is BundleErrorReason.KEY_UNKNOWN
+    assert await rejection(root, thief, proof) is BundleErrorReason.KEY_UNKNOWN
     proof[0].public_key = thief.public_key
-    assert await rejection(root, thief, proof) is Reason.SIGNATURE_INVALID
+    assert await rejection(root, thief, proof) is BundleErrorReason.SIGNATURE_INVALID
 
 
 async def test_a_replaced_key_cannot_endorse_a_second_successor(
@@ -90,7 +90,7 @@ async def test_a_replaced_key_cannot_endorse_a_second_successor(
     forged = endorse(zone, thief)
     zone.rotate_key()
     root.receive_from(zone)
-    assert await rejection(root, thief, [forged]) is Reason.KEY_REVOKED
+    assert await rejection(root, thief, [forged]) is BundleErrorReason.KEY_REVOKED
 
 
 @pytest.mark.parametrize("is_voided", [False, True])
@@ -102,7 +102,7 @@ async def test_an_old_endorsement_does_not_revive_a_revoked_key(
     root.receive_from(zone)
     root.expel(CONTROLLER, {} if is_voided else None)
     proof = [*proof_in(zone.state, zone.signer), granted]
-    assert await rejection(root, zone.signer, proof) is Reason.KEY_REVOKED
+    assert await rejection(root, zone.signer, proof) is BundleErrorReason.KEY_REVOKED
 
 
 async def test_siblings_and_children_cannot_endorse_a_key(
@@ -113,7 +113,10 @@ async def test_siblings_and_children_cannot_endorse_a_key(
     root.receive_from(zone)
     assert await rejection(root, thief, [endorse(root, thief)]) is None
     for endorser in (sibling, child):
-        assert await rejection(root, thief, [endorse(endorser, thief)]) is Reason.KEY_UNKNOWN
+        assert (
+            await rejection(root, thief, [endorse(endorser, thief)])
+            is BundleErrorReason.KEY_UNKNOWN
+        )
 
 
 @pytest.mark.usefixtures("zone")
@@ -125,7 +128,7 @@ async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(
     sibling.declare("annex", "sibling", impostor)
     root.receive_from(sibling)
     assert root.state.keys.knows(CONTROLLER, impostor.signer.key_id)
-    assert await rejection(root, impostor.signer, []) is Reason.KEY_UNKNOWN
+    assert await rejection(root, impostor.signer, []) is BundleErrorReason.KEY_UNKNOWN
 
 
 async def test_a_proof_is_limited_to_the_newest_endorsements(
@@ -137,7 +140,7 @@ async def test_a_proof_is_limited_to_the_newest_endorsements(
     monkeypatch.setattr(key_proofs, "MAX_ENDORSEMENTS", 3)
     assert await rejection(root, zone.signer, complete) is None
     monkeypatch.setattr(key_proofs, "MAX_ENDORSEMENTS", 2)
-    assert await rejection(root, zone.signer, complete) is Reason.KEY_UNKNOWN
+    assert await rejection(root, zone.signer, complete) is BundleErrorReason.KEY_UNKNOWN
     assert proof_in(zone.state, zone.signer) == complete[:2]
 
 
