@@ -1,1 +1,1 @@
-"""One package for each feature, with its API, its reconcilers and the logic that only it needs."""
+"""Controller features. Each package contains one feature's API, reconcilers and internal logic."""

@@ -1,11 +1,11 @@
-"""Who may do what: role bindings, revocations, and the certificates of this replica and its callers."""
+"""Access control: RBAC role bindings, certificate revocation, and certificate reloading and monitoring."""
 
 from __future__ import annotations
 
 from functools import partial
 
 from controller.features.access.api import AccessChecks, RoleBindingMethods
-from controller.features.access.authority_key import AuthorityKeyMonitor
+from controller.features.access.authority_key import CaKeyMonitor
 from controller.features.access.certificates import CertificateReloader
 from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
 from controller.features.access.revocation_api import RevocationService
@@ -19,20 +19,22 @@ from souverix.v1 import access_pb2, revocation_pb2
 
 
 def install(host: Host) -> None:
-    """Serves role bindings and revocations. With TLS, also reloads, renews and watches certificates."""
+    """Registers the access and revocation services. With TLS, also reloads, renews and monitors certificates."""
     replica, config, authenticator = host.replica, host.config, host.authenticator
     host.serve(access_pb2, RoleBindingMethods(replica), AccessChecks(replica))
     host.serve(revocation_pb2, RevocationService(replica))
     if authenticator is None:
         return
-    addresses = [each for each in (config.listen.address, config.listen.user_address) if each]
+    addresses = [
+        address for address in (config.listen.address, config.listen.user_address) if address
+    ]
     host.run_always(CertificateReloader(authenticator, replica.changes, addresses))
     if host.issuer is not None:
-        key_monitor = AuthorityKeyMonitor(host.issuer, authenticator.credentials)
+        key_monitor = CaKeyMonitor(host.issuer, authenticator.credentials)
         host.run_always(key_monitor)
         host.signals.provide(CaKeySignal, key_monitor.signals)
     renewal = None
-    # Separate files for certificate and key are those of another tool, which renews them.
+    # If the certificate and key are configured as separate files, an external tool renews them.
     if host.issuer is not None and config.tls is not None and not config.tls.certificate:
         renewal = ControllerCertificateRenewer(
             host.issuer, authenticator.credentials, replica.keys.store

@@ -1,4 +1,4 @@
-"""Finds out, also while nobody asks for a certificate, whether the authority's key in a PKCS#11 token can sign."""
+"""Periodically tests a CA key in a PKCS#11 token, to detect failures before a certificate is requested."""
 
 from __future__ import annotations
 
@@ -16,35 +16,38 @@ from souverix.trust.files import ReloadedCredentials
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between two test signatures. They also keep the session open.
+#: Interval between test signatures, in seconds. The tests also keep the PKCS#11 session alive.
 CHECK_INTERVAL_S = 10.0
 
 
-class AuthorityKeyMonitor:
-    """Runs on every replica: each needs the key for its own certificate."""
+class CaKeyMonitor:
+    """Monitors the CA key. Runs on every replica, because standbys also need the key to renew their certificates."""
 
     def __init__(self, issuer: Issuer, credentials: ReloadedCredentials) -> None:
         self._issuer = issuer
         self._credentials = credentials
 
     async def run(self) -> None:
-        """Tests the key until cancelled. Only a test ends a problem: under overload, some calls still succeed."""
-        issuer, logged = self._issuer, ""
+        """Tests the key periodically until cancelled.
+
+        Only a successful test clears a recorded error, because an overloaded token still completes some requests.
+        """
+        issuer, logged_error = self._issuer, ""
         while True:
             with suppress(CaUnavailable, KeyUnavailable):
                 if isinstance(key := issuer.authority().key, Pkcs11Key):
                     await issuer.sign(key.check)
                 issuer.queue.problem = ""
-            if logged != issuer.queue.problem:
-                if logged := issuer.queue.problem:
-                    _log.error("failed to sign with the authority's key", extra={"error": logged})
+            if logged_error != issuer.queue.problem:
+                if logged_error := issuer.queue.problem:
+                    _log.error("failed to sign with the CA key", extra={"error": logged_error})
                 else:
-                    _log.info("signed with the authority's key again")
+                    _log.info("CA key is available again")
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     def signals(self) -> Iterator[CaKeySignal]:
-        """Yields the problem of the key, if it has one."""
-        stopped_by = self._issuer.queue.problem
-        if problem := stopped_by or min(self._issuer.key_problems.values(), default=""):
-            own_end = self._credentials.current.leaf.not_valid_after_utc
-            yield CaKeySignal(problem, bool(stopped_by), own_end)
+        """Yields a signal if the CA key currently has a problem."""
+        signing_error = self._issuer.queue.problem
+        if problem := signing_error or min(self._issuer.key_problems.values(), default=""):
+            own_expiry = self._credentials.current.leaf.not_valid_after_utc
+            yield CaKeySignal(problem, bool(signing_error), own_expiry)

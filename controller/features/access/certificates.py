@@ -17,19 +17,18 @@ from souverix.trust.errors import TrustError
 
 _log = logging.getLogger(__name__)
 
-#: Time limit in seconds for fetching the certificate of one of this process's own listeners.
+#: Timeout for fetching the certificate from one of this process's listeners, in seconds.
 PROBE_TIMEOUT_S = 5.0
 
-#: Seconds between two checks of the files. A check takes microseconds, and a renewed certificate is used within this
-#: time.
+#: Interval between checks of the certificate files, in seconds. A check takes only microseconds.
 POLL_INTERVAL_S = 1.0
 
-#: Seconds between two warnings that a certificate expires soon.
+#: Interval between repeated certificate expiry warnings, in seconds.
 WARN_INTERVAL_S = 3600.0
 
 
 class CertificateReloader:
-    """Follows the certificate files while the process runs, on leader and standby."""
+    """Reloads the certificate files when they change. Runs on both the leader and standbys."""
 
     def __init__(
         self, authenticator: CertificateAuthenticator, changes: Changes, addresses: Sequence[str]
@@ -42,7 +41,7 @@ class CertificateReloader:
         self._next_warning_s = 0.0
 
     async def run(self) -> None:
-        """Checks the files and follows commits until cancelled."""
+        """Polls the certificate files and forwards commits to the authenticator until cancelled."""
         with self._changes.listen(self._authenticator.note):
             while True:
                 self._warn_of_expiry()
@@ -62,12 +61,12 @@ class CertificateReloader:
         self._logged_problem = ""
         if renewed:
             self._next_warning_s = 0.0
-            # The trusted authorities may have changed too.
+            # The trusted CAs may have changed too.
             self._authenticator.recheck()
         return renewed
 
     async def _probe(self, address: str) -> None:
-        """Logs whether an address serves the new certificate. gRPC gives no error if it keeps the old one."""
+        """Logs whether a listener serves the new certificate, because gRPC can silently keep the old certificate."""
         expected = fingerprint(self._credentials.current.leaf)
         try:
             async with Dialer(environment={}) as dialer:
@@ -80,7 +79,7 @@ class CertificateReloader:
             _log.info("certificate renewed", extra={"fingerprint": presented})
         else:
             _log.error(
-                "listener certificate differs from its files",
+                "listener is not serving the certificate that is on disk",
                 extra={"fingerprint": presented, "expected": expected},
             )
 

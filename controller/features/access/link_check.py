@@ -1,4 +1,7 @@
-"""Tells a machine whether its link would be accepted, without a link: a second one would disturb the first."""
+"""Predicts whether a node's or child controller's connection would be accepted.
+
+Diagnostics use this check because opening a second connection would disrupt the existing session.
+"""
 
 from __future__ import annotations
 
@@ -12,41 +15,42 @@ from souverix.v1 import access_pb2
 
 
 def check_link(replica: Replica, caller: Identity) -> access_pb2.LinkCheck | None:
-    """Returns what the log says about a link of the certificate's owner. None: it is a person."""
+    """Checks whether a connection from `caller` would be accepted. Returns None if the caller is a user."""
     if caller.kind is Kind.CONTROLLER:
-        return access_pb2.LinkCheck(rejection=_why_no_child(replica, caller))
+        return access_pb2.LinkCheck(rejection=_child_rejection_reason(replica, caller))
     if caller.kind in (Kind.NODE, Kind.RELAY):
         return _check_node(replica, caller)
     return None
 
 
-def _why_no_child(replica: Replica, caller: Identity) -> str:
+def _child_rejection_reason(replica: Replica, caller: Identity) -> str:
     config, state = replica.config, replica.state
     if child_controllers(config, state).get(caller.name) != caller.domain:
         return (
-            f"{caller.principal} of domain {caller.domain} is not a child of {config.controller.id}"
+            f"{caller.principal} in domain {caller.domain} is not a child of {config.controller.id}"
         )
     return ""
 
 
 def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:
     config, state, node = replica.config, replica.state, caller.name
-    # What lives outside the certificate's domain is not told.
-    known = find_node_home(state, f"nodes/{node}")
-    domain = known.domain if known else config.controller.domain
+    # Do not reveal details of nodes outside the certificate's domain.
+    recorded_home = find_node_home(state, f"nodes/{node}")
+    domain = recorded_home.domain if recorded_home else config.controller.domain
     if domain != caller.domain and not state.authority.is_within(domain, caller.domain):
         return access_pb2.LinkCheck(
-            rejection=f"a certificate of domain {caller.domain} is not accepted for {node} here; dial that domain's "
-            "controller, or enroll the machine here"
+            rejection=f"this controller does not accept a certificate from domain {caller.domain} for "
+            f"node {node}; connect to that domain's controller, or enroll the node with this "
+            "controller"
         )
     try:
         home = find_home(state, config.controller.id, node)
-    except ConnectionRejected as refusal:
-        return access_pb2.LinkCheck(rejection=str(refusal))
+    except ConnectionRejected as rejection:
+        return access_pb2.LinkCheck(rejection=str(rejection))
     if home is not None:
         return access_pb2.LinkCheck(agent_key=pinned_key(state, home.domain, node))
     if config.agents.enrollment == "open":
         return access_pb2.LinkCheck()
     return access_pb2.LinkCheck(
-        rejection=f"{node} is not known here; create it with 'souverixctl create node {node}'"
+        rejection=f"node {node} is not registered; create it with 'souverixctl create node {node}'"
     )

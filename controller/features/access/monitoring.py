@@ -1,4 +1,4 @@
-"""Watches certificates that expire, and revoked callers that keep calling."""
+"""Monitors certificate expiry and the use of revoked certificates."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from souverix.trust.errors import Reason
 
 
 class CertificateExpiry:
-    """Watches the certificates that `certificates` returns."""
+    """Exports expiry metrics for the certificates returned by `certificates`."""
 
     def __init__(self, certificates: Callable[[], Iterable[CertificateSignal]]) -> None:
         self._certificates = certificates
 
     def gauges(self) -> Iterator[GaugeValue]:
-        """Yields the seconds until the first certificate expires, for each kind of holder."""
+        """Yields the seconds until the earliest certificate expiry for each subject type, such as nodes."""
         first_expiry_s: dict[str, float] = {}
-        for each in self._certificates():
-            holder = each.subject.partition("/")[0]
-            first_expiry_s[holder] = min(
-                first_expiry_s.get(holder, math.inf), each.not_after.timestamp()
+        for certificate in self._certificates():
+            subject_type = certificate.subject.partition("/")[0]
+            first_expiry_s[subject_type] = min(
+                first_expiry_s.get(subject_type, math.inf), certificate.not_after.timestamp()
             )
-        for holder, expiry_s in first_expiry_s.items():
-            yield catalogue.CERTIFICATE_REMAINING, expiry_s - time.time(), holder
+        for subject_type, expiry_s in first_expiry_s.items():
+            yield catalogue.CERTIFICATE_REMAINING, expiry_s - time.time(), subject_type
 
 
 class RevokedCallerMonitor:
-    """Remembers who calls with a revoked certificate. `now_ms` returns the time since the epoch."""
+    """Tracks clients that present revoked certificates. `now_ms` returns milliseconds since the epoch."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.callers = RevokedCallers(now_ms)
 
     def record(self, client: ClientIdentity, refusal: ClientRejected) -> None:
-        """Records a refused call, if the reason is a revocation or a retirement."""
+        """Records a rejected request if the client's certificate was revoked or its domain was retired."""
         if refusal.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
             self.callers.take(client.domain, client.principal, str(refusal))

@@ -33,15 +33,15 @@ from federation.events.aspects import REVOCATION
 from federation.events.identifiers import is_valid_id
 from souverix.v1 import revocation_pb2
 
-#: Maximum length of a reason, in bytes.
+#: Maximum length of the `reason` field, in bytes.
 MAX_REASON_BYTES = 1024
 
 
-class _Revocations(ResourceKind[revocation_pb2.Revocation]):
-    """Revocations. Their ids say what is revoked."""
+class _RevocationKind(ResourceKind[revocation_pb2.Revocation]):
+    """The revocation resource kind. A revocation's ID encodes the revoked certificate or identity."""
 
     def named(self, name: str) -> tuple[str, str]:
-        """Returns domain and subject for the name of a revocation. Raises `InvalidWrite`."""
+        """Parses a revocation name into its domain and subject. Raises `InvalidWrite` if the name is malformed."""
         domain, _, subject = name.removeprefix("domains/").partition("/")
         if (
             name != self.name(domain, subject)
@@ -53,21 +53,22 @@ class _Revocations(ResourceKind[revocation_pb2.Revocation]):
 
 
 class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
-    """The service of one replica."""
+    """Implements the RevocationService RPCs."""
 
-    kind = _Revocations(revocation_pb2.Revocation, COLLECTION, REVOCATION, deletable=False)
-    #: Any controller at or above the domain may revoke. A revocation must not wait for the domain's master-of-record.
+    kind = _RevocationKind(revocation_pb2.Revocation, COLLECTION, REVOCATION, deletable=False)
+    #: Revocations must not wait for the master-of-record, so the domain's controller and all its ancestors may write
+    #: them.
     needs_authority = False
 
     async def revoke_certificate(
         self, request: revocation_pb2.RevokeCertificateRequest, caller: Caller
     ) -> revocation_pb2.RevokeCertificateResponse:
-        """Revokes one certificate, or all certificates of an identity. Raises `InvalidField` without a reason."""
+        """Revokes a certificate, or all of an identity's certificates. Raises `InvalidField` if the reason is empty."""
         domain = check_id(request.domain or self._own_domain, "domain")
         check_text(request.reason, "reason", MAX_REASON_BYTES)
         if not request.reason.strip():
             raise InvalidField(
-                "reason", "is required: others read it when they wonder why they are refused"
+                "reason", "is required; explain why the certificate is being revoked"
             )
         self._check_reach(domain)
         revocation_request = parse_revocation_request(request, domain, self._parent_of)
@@ -97,7 +98,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
         return await self.write(request, caller, domain, subject, decide)
 
     def read(self, facts: Facts, domain: str, subject: str) -> revocation_pb2.Revocation | None:
-        """Returns a revocation, with all its values combined, or None if it does not exist here."""
+        """Returns a revocation with its concurrent values merged, or None if it does not exist."""
         revocation, entry = (
             super().read(facts, domain, subject),
             read_revocation(facts, domain, subject),
@@ -119,7 +120,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
         return super().candidates(request, scope)
 
     def matches(self, request: Any, resource: revocation_pb2.Revocation) -> bool:
-        """Tells whether a list shows a revocation."""
+        """Returns whether a revocation matches the list request's filters."""
         principals = ("", *revoked_principals(self._state, *self.kind.named(resource.name)))
         return request.principal in principals and (request.show_expired or not resource.expired)
 
@@ -128,8 +129,9 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
         if not authority.is_within(domain, self._own_domain):
             record = authority.records.get(domain)
             raise DomainOutOfScope(
-                f"domain {domain} is neither {self._own_domain} nor below it: ask "
-                f"{record.controller if record is not None else 'its controller'}, or one above that",
+                f"domain {domain} is not {self._own_domain} or one of its subdomains; send the "
+                f"request to {record.controller if record is not None else 'its controller'} or a "
+                "controller upstream of it",
                 domain=domain,
             )
 
@@ -138,8 +140,8 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "TOO_MANY_REVOCATIONS",
-                f"{MAX_ACTIVE_REVOCATIONS} revocations of domain {domain} are in force, as many as may be; replace its "
-                "authority, which ends every certificate that it issued",
+                f"domain {domain} has reached the limit of {MAX_ACTIVE_REVOCATIONS} active "
+                "revocations; rotate its CA to invalidate all certificates that the CA issued",
                 {"domain": domain},
             )
 

@@ -1,6 +1,7 @@
-"""Begins the fact `certificate_authority` of the root domain from the file that the settings name.
+"""Initializes the root domain's `certificate_authority` record from the configured CA file.
 
-Once the log has the fact, the log counts, and only a rotation changes it (`controller.features.rotation`).
+Once the record exists, it takes precedence over the file, and only a CA rotation changes it
+(`controller.features.rotation`).
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 
 
-async def publish_missing(replica: Replica, journal: Journal) -> None:
+async def publish_root_ca_if_missing(replica: Replica, journal: Journal) -> None:
     """Publishes the root domain's CA if the log has none. Raises `ConfigError` and journal errors."""
     if file := unpublished_file(replica.config, replica.state):
         certificates = await asyncio.to_thread(read_ca_file, file, replica.credentials)
-        fact = CertificateAuthority(domain=file.domain, certificates=certificates)
-        await journal.submit(partial(_begin, fact=fact))
+        ca_record = CertificateAuthority(domain=file.domain, certificates=certificates)
+        await journal.submit(partial(_write_initial_ca, fact=ca_record))
 
 
-def _begin(proposal: Proposal, fact: CertificateAuthority) -> None:
+def _write_initial_ca(proposal: Proposal, fact: CertificateAuthority) -> None:
     if read_domain_trust(proposal, fact.domain) is None:
         principal = f"controller:{proposal.identity.controller}"
         proposal.write(*trust_key(fact.domain), fact, principal=principal)

@@ -1,4 +1,4 @@
-"""Sends attention items and audit entries to receivers outside the federation."""
+"""Exports attention items to webhooks and audit entries to syslog."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ from controller.telemetry.catalogue import RECONCILE_ERRORS
 
 
 def install(host: Host) -> None:
-    """Runs the configured exports. Webhooks need the feature `attention`. Raises `ConfigError` for an unusable file."""
+    """Starts the configured exports. Webhooks require the `attention` feature.
+
+    Raises `ConfigError` if a secret or certificate file cannot be loaded.
+    """
     replica, config = host.replica, host.config
     exports: list[Export] = []
     if config.audit_receiver is not None:
         exports.append(AuditExport(replica, config.audit_receiver))
     if config.webhooks:
-        # Most controllers have none, and need no HTTP client.
+        # Imported lazily, so that controllers without webhooks do not load the HTTP client.
         from controller.features.alerts.webhooks import Webhook
 
-        exports += (Webhook(replica, host.get(AttentionFeed), each) for each in config.webhooks)
+        exports += (
+            Webhook(replica, host.get(AttentionFeed), section) for section in config.webhooks
+        )
     for export in exports:
         supervised = SupervisedExport(export, replica.telemetry.instrument(RECONCILE_ERRORS))
         host.run_on_leader(supervised, needs_signing_key=False)

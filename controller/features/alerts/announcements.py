@@ -1,10 +1,10 @@
-"""Decides which notifications a webhook receiver gets about attention items: began, escalated, or ended.
+"""Decides when to notify a webhook receiver that an attention item has started, escalated or ended.
 
-A durable record holds what the receiver knows, so after a restart only changes are sent. A change is sent once it has
-lasted for the configured delay.
+The announced items are persisted, so only changes are sent after a restart. A change is sent only after it has lasted
+for the configured delay.
 
-A group stands for all nodes of a domain with one kind of problem. Once a group is announced, its members are not
-announced singly until the last one has recovered, unless one is more severe than the group.
+A group item represents all nodes in a domain that have the same kind of problem. After a group has been announced, its
+members are not announced individually until all of them have recovered, unless a member is more severe than the group.
 """
 
 from __future__ import annotations
@@ -14,22 +14,23 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause
-from controller.features.attention.queue import AttentionQueue, Item
+from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import timestamp
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
 
-#: No STARTED messages are added to a record above this size, which is reached by some hundred open items. With all
-#: messages about these, it still fits into a store's request.
+#: Size of the persisted record above which no more STARTED messages are queued (a few hundred open items). The record
+#: still fits into a single store request after the follow-up messages for those items are added.
 MAX_RECORD_BYTES = 256 * 1024
 
-#: Share of the record that is reserved for each severity above an item's own.
-RESERVED_SHARE = 1 / 8
+#: Fraction of `MAX_RECORD_BYTES` reserved for each higher severity, so that minor items cannot crowd out critical
+#: items.
+RESERVED_FRACTION = 1 / 8
 
 
-class EventType(enum.StrEnum):
-    """What happened to an item: the type of a message."""
+class WebhookEventType(enum.StrEnum):
+    """The type of a webhook message."""
 
     STARTED = "attention.started"
     ESCALATED = "attention.escalated"
@@ -37,65 +38,84 @@ class EventType(enum.StrEnum):
 
 
 class Announcements:
-    """The notifications of one receiver: sent and pending."""
+    """Tracks the sent and pending notifications for one webhook receiver."""
 
     def __init__(self, record: receivers_pb2.WebhookRecord, delay_s: float) -> None:
-        #: The items that the receiver knows, or will know, as last announced.
-        self.open = {each.id: each for each in record.open}
-        #: Messages that the receiver has not accepted, in their order.
+        #: Open items that have been announced or are queued for announcement, by item ID.
+        self.open = {item.id: item for item in record.open}
+        #: Messages that the receiver has not accepted yet, in delivery order.
         self.waiting = list(record.waiting)
         self._delay_s = delay_s
-        #: Since when each difference exists, in monotonic seconds.
-        self._since_s: dict[tuple[EventType, str], float] = {}
-        #: Messages that the receiver may have got, although it did not confirm them.
+        #: When each unannounced change was first seen, in monotonic seconds.
+        self._since_s: dict[tuple[WebhookEventType, str], float] = {}
+        #: IDs of messages that may have been delivered but were not acknowledged.
         self._tried = {message.id for message in record.waiting}
 
     def record(self) -> receivers_pb2.WebhookRecord:
-        """Returns what must outlive the process."""
+        """Returns the state to persist across restarts."""
         return receivers_pb2.WebhookRecord(open=self.open.values(), waiting=self.waiting)
 
     def due(
         self,
-        items: Iterable[Item],
+        items: Iterable[QueueItem],
         queue: AttentionQueue,
         now_s: float,
         *,
         complete: bool,
         may_exist: Callable[[Cause], bool] = lambda _: False,
-    ) -> list[tuple[EventType, str]]:
-        """Returns the notifications that are due, each with the item's id.
+    ) -> list[tuple[WebhookEventType, str]]:
+        """Returns the event type and item ID of each notification that is due.
 
-        `items` are those that matter to it. Without `complete`, the queue may lack items, so none has ended.
-        Nor has one whose cause `may_exist`.
+        Args:
+            items: The current items that match the receiver's filters.
+            queue: The attention queue, used to detect items that have ended.
+            now_s: The current monotonic time, in seconds.
+            complete: Whether the queue has caught up. If not, no item is reported as ended.
+            may_exist: Returns whether a cause that is missing from the queue may still exist, in which case its item is
+                not reported as ended.
         """
         differences = list(self._differences(items))
         if complete:
-            ended = (
+            ended_ids = (
                 id_ for id_, item in self.open.items() if not _is_active(item, queue, may_exist)
             )
-            differences += ((EventType.ENDED, id_) for id_ in ended)
-        self._since_s = {each: self._since_s.get(each, now_s) for each in differences}
-        return [each for each, at_s in self._since_s.items() if now_s - at_s >= self._delay_s]
+            differences += ((WebhookEventType.ENDED, id_) for id_ in ended_ids)
+        self._since_s = {change: self._since_s.get(change, now_s) for change in differences}
+        return [
+            change
+            for change, first_seen_s in self._since_s.items()
+            if now_s - first_seen_s >= self._delay_s
+        ]
 
-    def _differences(self, items: Iterable[Item]) -> Iterator[tuple[EventType, str]]:
-        groups = {(each.kind, each.domain): each for each in self.open.values() if each.examples}
+    def _differences(self, items: Iterable[QueueItem]) -> Iterator[tuple[WebhookEventType, str]]:
+        groups = {
+            (group.kind, group.domain): group for group in self.open.values() if group.examples
+        }
         for item in items:
-            before, group = self.open.get(item.id), groups.get((item.kind.number, item.domain))
-            if before is not None:
-                if item.severity > before.severity:
-                    yield EventType.ESCALATED, item.id
+            announced_item, group = (
+                self.open.get(item.id),
+                groups.get((item.kind.number, item.domain)),
+            )
+            if announced_item is not None:
+                if item.severity > announced_item.severity:
+                    yield WebhookEventType.ESCALATED, item.id
             elif group is None or item.severity > group.severity:
-                yield EventType.STARTED, item.id
+                yield WebhookEventType.STARTED, item.id
 
     def enqueue(
-        self, messages: Sequence[tuple[EventType, attention_pb2.AttentionItem, str]], now_ms: int
+        self,
+        messages: Sequence[tuple[WebhookEventType, attention_pb2.AttentionItem, str]],
+        now_ms: int,
     ) -> None:
-        """Adds messages, each with its id. Without room for the beginning of an item, that is due again later."""
+        """Queues (event type, item, message ID) tuples for delivery.
+
+        A STARTED message that does not fit into the record is skipped, and becomes due again later.
+        """
         size = self.record().ByteSize()
         for event_type, item, message_id in messages:
-            if event_type is EventType.STARTED and size > _size_limit_for(item):
+            if event_type is WebhookEventType.STARTED and size > _size_limit_for(item):
                 continue
-            if event_type is EventType.ENDED:
+            if event_type is WebhookEventType.ENDED:
                 del self.open[item.id]
                 if self._drop_undelivered(item.id):
                     continue
@@ -109,39 +129,39 @@ class Announcements:
             size += 2 * item.ByteSize()
 
     def _drop_undelivered(self, item_id: str) -> bool:
-        """Drops the messages about an ended item if the receiver cannot have heard of it. Returns whether it did."""
-        unsent = [each for each in self.waiting if each.item.id == item_id]
-        if not unsent or unsent[0].type != EventType.STARTED or unsent[0].id in self._tried:
+        """Drops an ended item's messages if delivery was never attempted. Returns whether they were dropped."""
+        unsent = [message for message in self.waiting if message.item.id == item_id]
+        if not unsent or unsent[0].type != WebhookEventType.STARTED or unsent[0].id in self._tried:
             return False
-        self.waiting = [each for each in self.waiting if each.item.id != item_id]
+        self.waiting = [message for message in self.waiting if message.item.id != item_id]
         return True
 
     def next(self) -> receivers_pb2.WebhookMessage | None:
-        """Returns the message to send now, or None."""
+        """Returns the next message to send and marks it as attempted, or None if no messages are pending."""
         if not self.waiting:
             return None
         self._tried.add(self.waiting[0].id)
         return self.waiting[0]
 
     def done(self, message: receivers_pb2.WebhookMessage) -> None:
-        """Removes a message, because the receiver has it or will never take it."""
+        """Removes a message that was delivered or permanently rejected."""
         self._tried.discard(message.id)
         self.waiting.remove(message)
 
     def postpone(self, message: receivers_pb2.WebhookMessage) -> None:
-        """Lets other items go first. The messages about one item stay in their order."""
-        self.waiting.sort(key=lambda each: each.item.id == message.item.id)
+        """Moves all messages about this message's item to the back of the queue, preserving their order."""
+        self.waiting.sort(key=lambda pending: pending.item.id == message.item.id)
 
 
 def _size_limit_for(item: attention_pb2.AttentionItem) -> float:
-    """Returns the size of the record up to which the beginning of an item is added."""
-    return MAX_RECORD_BYTES * (1 - RESERVED_SHARE * (Severity.CRITICAL - item.severity))
+    """Returns the record size, in bytes, above which the item's STARTED message is not queued."""
+    return MAX_RECORD_BYTES * (1 - RESERVED_FRACTION * (Severity.CRITICAL - item.severity))
 
 
 def _is_active(
     item: attention_pb2.AttentionItem, queue: AttentionQueue, may_exist: Callable[[Cause], bool]
 ) -> bool:
-    """Tells whether the cause of an item exists; for a group, as long as one member has the problem."""
+    """Returns whether an item's cause still exists. A group is active while any member has the problem."""
     kind = KINDS.get(item.kind)
     if kind is None:
         return False

@@ -1,8 +1,8 @@
-"""Sends the audit entries of this controller's log to a syslog receiver, without a gap.
+"""Exports this controller's audit log to a syslog receiver with at-least-once delivery.
 
-The entries are those that a watch of the audit log shows, in the same order. The position up to which the receiver has
-them is stored beside the log. After an outage, a restart or a fail-over, the export continues there. Some entries may
-then be sent twice, with the same id.
+Entries are sent in the same order as by WatchAuditEntries. The delivered position is persisted alongside the event log,
+and the export resumes from it after an outage, restart or failover. An entry that is sent twice keeps its ID, so the
+receiver can deduplicate it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from controller.auth.caller import Caller
 from controller.config.receivers import AuditReceiverSection
 from controller.config.sections import ConfigError
 from controller.errors.exceptions import SlowWatcher
-from controller.features.alerts.syslog import MAX_MESSAGE_BYTES, deliver, frame
+from controller.features.alerts.syslog import MAX_MESSAGE_BYTES, deliver, encode_frame
 from controller.features.audit.api import AuditService
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
@@ -37,16 +37,16 @@ from souverix.v1 import audit_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Most entries in one batch: about a megabyte.
+#: Maximum number of entries per batch (about one megabyte).
 MAX_BATCH = 1000
 
-#: How long a batch waits for the next entry, in seconds. Reading one from the log takes milliseconds.
-GATHER_S = 0.1
+#: How long to wait for another entry before sending a batch, in seconds. Reading an entry takes milliseconds.
+BATCH_WAIT_S = 0.1
 
-#: Pauses while the receiver cannot be reached. It gets what waits half a minute after it is back.
+#: Retry backoff while the receiver is unreachable. Delivery resumes within 30 seconds of its recovery.
 BACKOFF = Backoff(initial_ms=500, maximum_ms=30_000)
 
-#: Severities of syslog by the outcome of an action: warning, notice; otherwise informational.
+#: Syslog severity by audit outcome (4 is warning, 5 is notice). Other outcomes are informational.
 _SEVERITIES = {
     audit_pb2.AUDIT_OUTCOME_DENIED: 4,
     audit_pb2.AUDIT_OUTCOME_REJECTED: 5,
@@ -54,17 +54,21 @@ _SEVERITIES = {
 }
 _INFORMATIONAL = 6
 
-#: What remains of a message that is too long for receivers, in characters.
-SHORTENED = 500
+#: Length to which free-text fields are truncated when an entry exceeds the syslog size limit, in characters.
+TRUNCATED_FIELD_CHARS = 500
 
-#: Room for the header of a message.
+#: Bytes reserved for the syslog header.
 _HEADER_BYTES = 200
 
 
-def frame_of(entry: audit_pb2.AuditEntry) -> bytes:
-    """Returns an entry as a syslog message, whose text is JSON. One that is too long loses details, then changes."""
-    name = f"{entry.domain}/{entry.controller}/{entry.incarnation}/{entry.sequence}"
-    document: dict[str, Any] = {"id": name, **MessageToDict(entry)}
+def encode_audit_entry(entry: audit_pb2.AuditEntry) -> bytes:
+    """Encodes an audit entry as a syslog message with a JSON body.
+
+    If the entry is too large, its details are dropped and its free-text fields are truncated. Its changes are then
+    dropped until it fits.
+    """
+    entry_id = f"{entry.domain}/{entry.controller}/{entry.incarnation}/{entry.sequence}"
+    document: dict[str, Any] = {"id": entry_id, **MessageToDict(entry)}
     text = json.dumps(document)
     if len(text) > MAX_MESSAGE_BYTES - _HEADER_BYTES:
         record = document["record"]
@@ -72,18 +76,19 @@ def frame_of(entry: audit_pb2.AuditEntry) -> bytes:
         document["shortened"] = True
         changes = record.get("changes", [])
         for field in record.keys() & {"message", "justification", "resource"}:
-            record[field] = record[field][:SHORTENED]
-            while len(json.dumps(record[field])) > 3 * SHORTENED:
-                record[field] = record[field][:-1]  # JSON needs up to 12 bytes for a character.
+            record[field] = record[field][:TRUNCATED_FIELD_CHARS]
+            while len(json.dumps(record[field])) > 3 * TRUNCATED_FIELD_CHARS:
+                # A JSON-escaped character takes up to 12 bytes.
+                record[field] = record[field][:-1]
         while len(text := json.dumps(document)) > MAX_MESSAGE_BYTES - _HEADER_BYTES and changes:
             del changes[len(changes) // 2 :]
             record["changesTruncated"] = True
     severity = _SEVERITIES.get(entry.record.outcome, _INFORMATIONAL)
-    return frame(severity, entry.time.ToMilliseconds(), entry.controller, text)
+    return encode_frame(severity, entry.time.ToMilliseconds(), entry.controller, text)
 
 
 class AuditExport:
-    """The export of one replica. Raises `ConfigError` if a file cannot be used."""
+    """Exports audit entries to syslog. The constructor raises `ConfigError` if a TLS file cannot be loaded."""
 
     name = "audit"
 
@@ -98,10 +103,12 @@ class AuditExport:
                 self._tls = ssl.create_default_context(cafile=settings.ca or None)
                 self._load_client_certificate()
             except OSError as error:
-                raise ConfigError(f"the files of audit_receiver cannot be used: {error}") from error
+                raise ConfigError(
+                    f"failed to load the TLS files for audit_receiver: {error}"
+                ) from error
 
     def waits_s(self) -> float:
-        """Returns for how long the present batch has waited for the receiver; 0 if there is none."""
+        """Returns how long the current batch has been awaiting delivery, in seconds, or 0 if there is no batch."""
         since_s = self._waiting_since_s
         return time.monotonic() - since_s if since_s is not None else 0.0
 
@@ -112,21 +119,23 @@ class AuditExport:
         tokens = ResumeTokens(replica.state, watch_request, replica.log_nonce, (Lane.AUDIT,))
         caller = Caller(f"controller:{replica.config.controller.id}", "")
         audit_position = receivers_pb2.AuditPosition.FromString(await record.load())
-        # Another log has other offsets. A log that was set back can end before the position.
+        # Offsets are only meaningful within the same log, and a rolled-back log may end before the stored position.
         is_same_log = audit_position.log == replica.log_nonce
         offset = min(audit_position.next_offset, replica.state.next_offset) if is_same_log else 0
-        # Whether the stored position is behind all that was sent.
+        # Whether the stored position still has to advance past the last delivered entry.
         is_behind = False
         while True:
             watch_request.resume_token = tokens.of(offset)
             with suppress(SlowWatcher):
                 watch = self._audit.watch_audit_entries(watch_request, caller)
-                async with aclosing(_batches(watch)) as batches:
+                async with aclosing(_batch_responses(watch)) as batches:
                     async for batch in batches:
                         offset = tokens.offset_of(batch[-1].resume_token)
-                        entries = [each.changed for each in batch if each.HasField("changed")]
+                        entries = [
+                            response.changed for response in batch if response.HasField("changed")
+                        ]
                         if entries:
-                            await self._deliver(b"".join(map(frame_of, entries)))
+                            await self._deliver(b"".join(map(encode_audit_entry, entries)))
                         if entries or is_behind:
                             position = receivers_pb2.AuditPosition(
                                 log=replica.log_nonce, next_offset=offset
@@ -135,7 +144,7 @@ class AuditExport:
                         is_behind = not batch[-1].bookmark
 
     async def _deliver(self, frames: bytes) -> None:
-        """Sends a batch until the receiver has it."""
+        """Delivers a batch, retrying with backoff until it succeeds."""
         self._waiting_since_s = time.monotonic()
         failures, logged_error = 0, ""
         try:
@@ -157,29 +166,29 @@ class AuditExport:
             _log.warning("audit receiver reachable again")
 
     def _load_client_certificate(self) -> None:
-        """Reads the client certificate, which may have been renewed. Raises `OSError`."""
+        """Reloads the client certificate in case it was renewed. Raises `OSError` if it cannot be read."""
         if self._tls is not None and self._settings.identity:
             self._tls.load_cert_chain(self._settings.identity)
 
 
-async def _batches(
+async def _batch_responses(
     watch: AsyncIterator[audit_pb2.WatchAuditEntriesResponse],
 ) -> AsyncGenerator[list[audit_pb2.WatchAuditEntriesResponse], None]:
-    """Yields the steps of a watch in groups: those that follow each other without a pause."""
-    next_step = asyncio.ensure_future(anext(watch, None))
+    """Groups watch responses into batches. A batch ends when it is full or the watch is idle for `BATCH_WAIT_S`."""
+    next_response = asyncio.ensure_future(anext(watch, None))
     try:
         while True:
-            await asyncio.wait({next_step})
+            await asyncio.wait({next_response})
             batch: list[audit_pb2.WatchAuditEntriesResponse] = []
-            while next_step.done() and len(batch) < MAX_BATCH:
-                step = next_step.result()
-                if step is None:
+            while next_response.done() and len(batch) < MAX_BATCH:
+                response = next_response.result()
+                if response is None:
                     break
-                batch.append(step)
-                next_step = asyncio.ensure_future(anext(watch, None))
-                await asyncio.wait({next_step}, timeout=GATHER_S)
+                batch.append(response)
+                next_response = asyncio.ensure_future(anext(watch, None))
+                await asyncio.wait({next_response}, timeout=BATCH_WAIT_S)
             if not batch:
                 return
             yield batch
     finally:
-        await cancel_and_wait(next_step)
+        await cancel_and_wait(next_response)

@@ -1,4 +1,4 @@
-"""Keeps the export to a receiver outside the federation running."""
+"""Supervises exports to external receivers and restarts them when they fail."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from souverix.telemetry.port import Instrument
 
 _log = logging.getLogger(__name__)
 
-#: Seconds before an export that failed is started again.
-RETRY_S = 10.0
+#: Delay before restarting a failed export, in seconds.
+RESTART_DELAY_S = 10.0
 
 
 class Export(Protocol):
-    """What is sent to one receiver."""
+    """A background task that sends messages to one external receiver."""
 
     name: str
 
     def waits_s(self) -> float:
-        """Returns for how long something has waited for the receiver; 0 if nothing waits."""
+        """Returns the age of the oldest undelivered message in seconds, or 0 if no messages are pending."""
 
     async def run(self, journal: Journal) -> None:
-        """Sends until cancelled."""
+        """Sends messages until cancelled."""
 
 
 class SupervisedExport:
-    """One export, which is started again when it fails: no receiver may end a leadership."""
+    """Restarts an export when it fails, so that a faulty receiver cannot make the leader step down."""
 
     def __init__(self, export: Export, errors: Instrument) -> None:
         self._export = export
@@ -45,8 +45,8 @@ class SupervisedExport:
             except Exception:  # noqa: BLE001 whatever it is
                 _log.exception("export failed; restarting it", extra={"to": self._export.name})
                 self._errors(1, self._export.name)
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RESTART_DELAY_S)
 
     def gauges(self) -> Iterator[GaugeValue]:
-        """Yields for how long something has waited for the receiver."""
+        """Yields the receiver's delivery delay."""
         yield catalogue.RECEIVER_DELAY, self._export.waits_s(), self._export.name

@@ -1,9 +1,8 @@
-"""Sends messages by syslog (RFC 5424), over TLS (RFC 5425) or TCP (RFC 6587, section 3.4.1).
+"""Sends syslog messages (RFC 5424) over TLS (RFC 5425) or TCP (RFC 6587, section 3.4.1).
 
-Syslog has no acknowledgements, and what is written to a socket may never be read. But a receiver that reads the end of
-a connection has read all that came before, and then closes its side too (RFC 5425, section 4.4). If it dies earlier,
-its system resets the connection. So each batch has its own connection, and has arrived when the receiver closes it in
-reply to our end.
+Syslog has no acknowledgements, so a successful socket write does not prove delivery. Each batch therefore uses its own
+connection, and a clean shutdown serves as the acknowledgement: a receiver that reaches EOF has read all preceding data,
+and then closes its side (RFC 5425, section 4.4). If the receiver crashes first, its kernel resets the connection.
 """
 
 from __future__ import annotations
@@ -16,56 +15,65 @@ import sys
 import termios
 from datetime import UTC, datetime
 
-#: Facility "log audit".
+#: The "log audit" syslog facility.
 FACILITY = 13
 
-#: Name of the program in all messages.
+#: The APP-NAME header field.
 APPLICATION = "souverix-controller"
 
 #: Largest message that all receivers should process (RFC 5425, section 4.3.1).
 MAX_MESSAGE_BYTES = 8192
 
-#: Longest time for a connection, in seconds: a receiver needs milliseconds for a batch.
+#: Timeout for delivering one batch, in seconds. Receivers normally need only milliseconds.
 TIMEOUT_S = 30.0
 
 
-def frame(severity: int, time_ms: int, host: str, text: str) -> bytes:
-    """Returns a message with its length before it. `host` and `text` must be ASCII; the time is since the epoch."""
+def encode_frame(severity: int, time_ms: int, host: str, text: str) -> bytes:
+    """Encodes a syslog message with a length prefix.
+
+    Args:
+        severity: The syslog severity, from 0 (emergency) to 7 (debug).
+        time_ms: The message time, in milliseconds since the epoch.
+        host: The HOSTNAME header field, in ASCII.
+        text: The message body, in ASCII.
+    """
     time = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    stamp = time.replace("+00:00", "Z")
-    message = f"<{FACILITY * 8 + severity}>1 {stamp} {host} {APPLICATION} - audit - {text}"
+    timestamp = time.replace("+00:00", "Z")
+    message = f"<{FACILITY * 8 + severity}>1 {timestamp} {host} {APPLICATION} - audit - {text}"
     return f"{len(message)} {message}".encode("ascii")
 
 
 async def deliver(address: str, tls: ssl.SSLContext | None, frames: bytes) -> None:
-    """Sends a batch, and returns when the receiver has read it.
+    """Sends a batch and waits until the receiver has read it.
 
-    Raises `OSError`, also for a timeout, and `ConnectionResetError` if the receiver closes early.
+    Raises:
+        OSError: If the connection fails or times out.
+        ConnectionResetError: If the receiver closes the connection early.
     """
     host, _, port = address.rpartition(":")
     async with asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=tls)
-        # The connection can still be examined after the transport has closed its own descriptor.
-        connection = os.dup(writer.get_extra_info("socket").fileno())
+        # Duplicate the descriptor so that the socket can be inspected after the transport has closed.
+        socket_fd = os.dup(writer.get_extra_info("socket").fileno())
         try:
             writer.transport.set_write_buffer_limits(0)
             writer.write(frames)
             await writer.drain()
-            was_early = reader.at_eof()
+            closed_early = reader.at_eof()
             if tls is None:
                 writer.write_eof()
                 while await reader.read(1024):
                     pass
             writer.close()
             await writer.wait_closed()
-            if was_early or _unacknowledged_bytes(connection):
+            if closed_early or _unacknowledged_bytes(socket_fd):
                 raise ConnectionResetError("the receiver closed the connection early")
         finally:
-            os.close(connection)
+            os.close(socket_fd)
             writer.transport.abort()
 
 
-def _unacknowledged_bytes(connection: int) -> int:
-    """Returns how much of what was sent the other side's system has not confirmed (Linux: tcp(7), SIOCOUTQ)."""
-    size = fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4))
+def _unacknowledged_bytes(socket_fd: int) -> int:
+    """Returns the number of sent bytes that the peer has not acknowledged (see SIOCOUTQ in Linux tcp(7))."""
+    size = fcntl.ioctl(socket_fd, termios.TIOCOUTQ, bytes(4))
     return int.from_bytes(size, sys.byteorder)

@@ -1,6 +1,6 @@
-"""Posts changes of attention items to a receiver, as the Standard Webhooks specification 1.0 describes.
+"""Posts attention item changes to a webhook, following the Standard Webhooks specification 1.0.
 
-Each message is stored before it is sent, and sent until the receiver accepts it, always with the same id.
+Each message is persisted before it is sent, and is retried with the same ID until the receiver accepts it.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from google.protobuf.json_format import MessageToDict
 
 from controller.config.receivers import SEVERITIES, WebhookSection
 from controller.config.sections import ConfigError
-from controller.features.alerts.announcements import Announcements, EventType
+from controller.features.alerts.announcements import Announcements, WebhookEventType
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.items import ItemReader, is_known
+from controller.features.attention.items import ItemReader, is_status_known
 from controller.features.attention.marks import MarkState
-from controller.features.attention.queue import Item
+from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import KIND_NAMES
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
@@ -42,60 +42,76 @@ from souverix.internal.v1 import receivers_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between two polls of the attention queue.
+#: Interval between polls of the attention queue, in seconds.
 POLL_INTERVAL_S = 1.0
 
-#: Time limit for an answer, in seconds. Receivers should store a message first, and work on it later.
+#: HTTP response timeout, in seconds. Receivers should store a message and process it asynchronously.
 TIMEOUT_S = 15.0
 
-#: After five minutes, a receiver that is back gets what waits. The first repetition is for a short fault.
+#: Retry backoff. The first retry is quick, and delivery resumes within five minutes after a long outage.
 BACKOFF = Backoff(initial_ms=1_000, maximum_ms=300_000)
 
-#: How long a message is repeated that the receiver refuses, although others may be accepted.
-MAX_REFUSED_MS = 24 * 3600 * 1000
+#: How long a rejected message is retried before it is dropped.
+MAX_REJECTED_AGE_MS = 24 * 3600 * 1000
 
-#: Messages sent before the record is stored. After a crash, at most these are sent again.
+#: Maximum number of messages sent between saves, which limits the number of duplicates after a crash.
 MESSAGES_PER_SAVE = 20
 
-#: Answers that refuse a message. With all others, the receiver may accept it later.
-REFUSALS = frozenset(range(400, 500)) - {408, 425, 429}
+#: HTTP status codes that reject a specific message. All other errors are treated as transient.
+REJECTION_STATUSES = frozenset(range(400, 500)) - {408, 425, 429}
 
-#: Shortest secret of the specification, in bytes.
+#: Minimum secret length required by the specification, in bytes.
 MIN_SECRET_BYTES = 24
 
 _SECRET_PREFIX = "whsec_"  # noqa: S105 what all secrets begin with
 
 
 def read_secrets(path: Path) -> list[bytes]:
-    """Returns the secrets in a file, one a line. Raises `OSError`, and `ValueError` if one is invalid."""
+    """Reads the signing secrets from a file that contains one secret per line.
+
+    Raises:
+        OSError: If the file cannot be read.
+        ValueError: If the file is empty or a secret is invalid.
+    """
     secrets = []
     for line in path.read_text("utf-8").split():
         try:
             secret = base64.b64decode(line.removeprefix(_SECRET_PREFIX), validate=True)
         except binascii.Error as error:
-            raise ValueError(f"{path} holds a secret that is not base64") from error
+            raise ValueError(f"{path} contains a secret that is not valid base64") from error
         if len(secret) < MIN_SECRET_BYTES:
-            raise ValueError(f"{path} holds a secret of less than {MIN_SECRET_BYTES} bytes")
+            raise ValueError(f"{path} contains a secret shorter than {MIN_SECRET_BYTES} bytes")
         secrets.append(secret)
     if not secrets:
         raise ValueError(f"{path} is empty")
     return secrets
 
 
-def signed_headers(secrets: list[bytes], id_: str, now_s: int, body: bytes) -> dict[str, str]:
-    """Returns the headers that identify and sign a message, with one signature for each secret."""
-    signed = b"%s.%d.%s" % (id_.encode(), now_s, body)
-    signatures = (base64.b64encode(hmac.digest(s, signed, hashlib.sha256)) for s in secrets)
+def build_signed_headers(
+    secrets: list[bytes], message_id: str, now_s: int, body: bytes
+) -> dict[str, str]:
+    """Builds the HTTP headers that identify and sign a webhook message.
+
+    Args:
+        secrets: The HMAC keys. One signature is added per key, which allows key rotation.
+        message_id: The message ID, which stays the same across retries.
+        now_s: The time of this delivery attempt, in seconds since the epoch.
+        body: The request body to sign.
+    """
+    signed_content = b"%s.%d.%s" % (message_id.encode(), now_s, body)
+    signatures = (
+        base64.b64encode(hmac.digest(secret, signed_content, hashlib.sha256)) for secret in secrets
+    )
     return {
-        "webhook-id": id_,
+        "webhook-id": message_id,
         "webhook-timestamp": str(now_s),
-        "webhook-signature": " ".join(f"v1,{each.decode()}" for each in signatures),
+        "webhook-signature": " ".join(f"v1,{signature.decode()}" for signature in signatures),
         "content-type": "application/json",
     }
 
 
 class Webhook:
-    """The messages for one receiver. Raises `ConfigError` if a file cannot be used."""
+    """Delivers alerts to one webhook. The constructor raises `ConfigError` if the secret or CA file is unusable."""
 
     def __init__(self, replica: Replica, feed: AttentionFeed, settings: WebhookSection) -> None:
         self.name = f"webhook/{settings.name}"
@@ -111,29 +127,31 @@ class Webhook:
             read_secrets(settings.secret_file)
             self._tls_context = ssl.create_default_context(cafile=settings.ca or None)
         except (OSError, ValueError) as error:
-            raise ConfigError(f"the files of {self.name} cannot be used: {error}") from error
+            raise ConfigError(
+                f"failed to load the secret or CA file for {self.name}: {error}"
+            ) from error
 
     def waits_s(self) -> float:
-        """Returns for how long the oldest message has waited; 0 if none waits."""
-        times = [each.time.ToMilliseconds() for each in self._announced.waiting]
+        """Returns the age of the oldest undelivered message in seconds, or 0 if no messages are pending."""
+        times = [message.time.ToMilliseconds() for message in self._announced.waiting]
         return max(0.0, (wall_clock_ms() - min(times)) / 1000) if times else 0.0
 
     async def run(self, journal: Journal) -> None:
-        """Sends messages until cancelled. Raises `LogUnavailable` if the record cannot be read."""
+        """Sends messages until cancelled. Raises `LogUnavailable` if the persisted delivery state cannot be read."""
         record = DurableRecord(self._replica.log, journal, self.name)
         webhook_record = receivers_pb2.WebhookRecord.FromString(await record.load())
-        announced = self._announced = Announcements(webhook_record, self._settings.delay_s)
-        failures, next_s, logged_error = 0, 0.0, ""
+        announcements = self._announced = Announcements(webhook_record, self._settings.delay_s)
+        failures, next_attempt_s, logged_error = 0, 0.0, ""
         proxy = httpx_options(self._settings.url, os.environ)
         async with httpx.AsyncClient(verify=self._tls_context, timeout=TIMEOUT_S, **proxy) as http:
             while True:
                 if self._enqueue_changes():
-                    await record.store(announced.record().SerializeToString())
-                if not announced.waiting or time.monotonic() < next_s:
+                    await record.store(announcements.record().SerializeToString())
+                if not announcements.waiting or time.monotonic() < next_attempt_s:
                     await asyncio.sleep(POLL_INTERVAL_S)
                     continue
                 problem = await self._send_some(http)
-                await record.store(announced.record().SerializeToString())
+                await record.store(announcements.record().SerializeToString())
                 if problem and problem != logged_error:
                     _log.warning(
                         "webhook delivery failed; will retry",
@@ -144,49 +162,52 @@ class Webhook:
                 logged_error = problem
                 failures = failures + 1 if problem else 0
                 if problem:
-                    pause_ms = BACKOFF.delay_ms(failures - 1, random.random())  # noqa: S311 jitter
-                    next_s = time.monotonic() + pause_ms / 1000
+                    backoff_ms = BACKOFF.delay_ms(failures - 1, random.random())  # noqa: S311 jitter
+                    next_attempt_s = time.monotonic() + backoff_ms / 1000
 
-    # Finding changes.
+    # Change detection.
 
     def _enqueue_changes(self) -> bool:
-        """Adds messages for what has changed. Returns whether there may be any."""
-        queue, announced, now_ms = self._feed.queue, self._announced, wall_clock_ms()
+        """Queues the notifications that are due. Returns whether any were due."""
+        queue, announcements, now_ms = self._feed.queue, self._announced, wall_clock_ms()
         messages = []
-        for event_type, id_ in announced.due(
+        for event_type, item_id in announcements.due(
             self._items(now_ms),
             queue,
             time.monotonic(),
             complete=self._feed.has_caught_up,
             may_exist=self._feed.may_exist,
         ):
-            message = announced.open.get(id_)
-            if event_type is not EventType.ENDED and (item := queue.get(id_)) is not None:
+            message = announcements.open.get(item_id)
+            if (
+                event_type is not WebhookEventType.ENDED
+                and (item := queue.get(item_id)) is not None
+            ):
                 scored = self._reader.score(item, now_ms, self._replica.state)
                 message = next(self._reader.messages([scored]))
             if message is not None:
                 messages.append((event_type, message, f"msg_{uuid.uuid4().hex}"))
-        announced.enqueue(messages, now_ms)
+        announcements.enqueue(messages, now_ms)
         return bool(messages)
 
-    def _items(self, now_ms: int) -> Iterator[Item]:
-        """Yields the items that the receiver wants to know of, and that nobody has acknowledged or snoozed."""
+    def _items(self, now_ms: int) -> Iterator[QueueItem]:
+        """Yields the items that match the webhook's filters and are neither acknowledged nor snoozed."""
         min_severity = SEVERITIES[self._settings.min_severity]
         freshness = current_freshness(self._replica)
         for item in self._feed.queue.items():
             if (
                 item.severity >= min_severity
                 and item.kind.name in self._kinds
-                and is_known(item, freshness)
+                and is_status_known(item, freshness)
             ):
                 scored = self._reader.score(item, now_ms, self._replica.state)
                 if scored.state is MarkState.OPEN:
                     yield item
 
-    # Sending.
+    # Delivery.
 
     async def _send_some(self, http: httpx.AsyncClient) -> str:
-        """Sends some of the waiting messages. Returns why one was not accepted, or an empty text."""
+        """Sends up to `MESSAGES_PER_SAVE` pending messages. Returns the first delivery error, or an empty string."""
         for _ in range(MESSAGES_PER_SAVE):
             message = self._announced.next()
             if message is None:
@@ -197,9 +218,9 @@ class Webhook:
             except (OSError, ValueError, httpx.HTTPError) as error:
                 return f"{type(error).__name__}: {error}"
             if not 200 <= status < 300:
-                if status in REFUSALS:
+                if status in REJECTION_STATUSES:
                     self._postpone(message, status)
-                return f"it answers {status}"
+                return f"receiver returned HTTP {status}"
             self._announced.done(message)
         return ""
 
@@ -212,20 +233,20 @@ class Webhook:
         }
         body = json.dumps(document).encode()
         secrets = read_secrets(self._settings.secret_file)
-        headers = signed_headers(secrets, message.id, int(time.time()), body)
-        # The body of the answer is of no interest, and may be long.
+        headers = build_signed_headers(secrets, message.id, int(time.time()), body)
+        # Use streaming to avoid reading the response body, which is unused and may be large.
         async with http.stream(
             "POST", self._settings.url, content=body, headers=headers
         ) as response:
             return response.status_code
 
     def _postpone(self, message: receivers_pb2.WebhookMessage, status: int) -> None:
-        """Lets the other messages go first. Gives a message up that was refused for too long."""
-        if wall_clock_ms() - message.time.ToMilliseconds() < MAX_REFUSED_MS:
+        """Moves a rejected message to the back of the queue, or drops it if it is older than `MAX_REJECTED_AGE_MS`."""
+        if wall_clock_ms() - message.time.ToMilliseconds() < MAX_REJECTED_AGE_MS:
             self._announced.postpone(message)
             return
         _log.error(
-            "dropping a webhook message that was refused for a day",
+            "dropping a webhook message that is still rejected after 24 hours",
             extra={"to": self.name, "item": message.item.name, "status": status},
         )
         self._announced.done(message)

@@ -1,4 +1,4 @@
-"""The queue of what needs an operator's attention."""
+"""The attention queue: a ranked list of problems that need an operator."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from souverix.v1 import attention_pb2
 
 
 def install(host: Host) -> None:
-    """Keeps and serves the queue. Other features pass their measurements through `Host.signals`."""
+    """Maintains and serves the attention queue. Other features supply measurements through `Host.signals`."""
     replica = host.replica
     feed = AttentionFeed(replica, host.links.peers, host.signals)
     host.run_always(feed)

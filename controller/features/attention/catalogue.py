@@ -1,4 +1,4 @@
-"""Collects the kinds and checks that the modules of `checks/` and `probes/` declare. Nothing else lists them."""
+"""Discovers the attention kinds and checks declared in `checks/` and `probes/`, so they need no registration."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ D = TypeVar("D")
 
 
 @cache
-def _modules() -> list[ModuleType]:
+def _import_modules() -> list[ModuleType]:
     return [
         importlib.import_module(module.name)
         for package in (checks, probes)
@@ -24,11 +24,13 @@ def _modules() -> list[ModuleType]:
     ]
 
 
-def declared(declaration_type: type[D]) -> list[D]:
-    """Returns the module-level values of a type, each once."""
-    values = (value for module in _modules() for value in vars(module).values())
+def find_declarations(declaration_type: type[D]) -> list[D]:
+    """Returns the distinct module-level instances of `declaration_type` in `checks/` and `probes/`."""
+    values = (value for module in _import_modules() for value in vars(module).values())
     return list(dict.fromkeys(value for value in values if isinstance(value, declaration_type)))
 
 
-#: All kinds, by their number in the protocol.
-KINDS: Final[Mapping[int, AttentionKind]] = {kind.number: kind for kind in declared(AttentionKind)}
+#: All attention kinds, by protobuf enum value.
+KINDS: Final[Mapping[int, AttentionKind]] = {
+    kind.number: kind for kind in find_declarations(AttentionKind)
+}

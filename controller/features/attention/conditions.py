@@ -9,39 +9,40 @@ from typing import NamedTuple
 from controller.fleet.attention.rules import KIND_NAMES, Severity
 from souverix.v1 import attention_pb2
 
-#: Length of an item's id, in hexadecimal digits. 64 bits are enough to avoid collisions.
+#: Length of an item ID, in hexadecimal digits. 64 bits are enough to avoid collisions.
 ID_DIGITS = 16
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class AttentionKind:
-    """A kind of item. Each is declared once, beside its check in `checks/` or `probes/`."""
+    """A kind of attention item. Each kind is declared next to its check in `checks/` or `probes/`."""
 
     number: attention_pb2.AttentionKind
     _: KW_ONLY
-    #: Default weight; 10 is normal. Threats to the control of the fleet weigh most, then nodes that cannot be trusted,
-    #: then nodes with faults, and advance notices least.
+    #: Default weight; 10 is typical. Control plane problems rank highest, followed by untrusted nodes, faulty nodes and
+    #: advance warnings.
     weight: float
-    #: What is wrong and where, in a few words, with `{id}` of the subject or `{domain}`.
+    #: Short title template. May use `{id}` (the subject's ID) and `{domain}`.
     title: str
-    #: Title of a group of such items, with `{count}` and `{domain}`. Empty: they are never grouped, and their
-    #: source limits their number.
+    #: Title template for a group item, with `{count}` and `{domain}`. If empty, items are never grouped, and their
+    #: source must limit how many there are.
     group: str
-    #: Arguments of `souverixctl` that show the members of a group, with `{domain}`.
+    #: Template for the `souverixctl` arguments that list a group's members. May use `{domain}`.
     group_step: str = "get nodes --domain {domain}"
-    #: False: no event records when the problem began. Then `since` is when this process first saw it, and a mark counts
-    #: until it is withdrawn.
+    #: Whether the event log records when the problem started. If not, `since` is the time this process first saw the
+    #: problem, and a mark applies until it is withdrawn.
     dated: bool = True
-    #: False: one controller observes it, so other controllers and past times do not have it.
+    #: Whether the kind is derived from the event log. If not, its items exist only on the controller that observes
+    #: them, and are absent from point-in-time views.
     from_log: bool = True
-    #: True: it is unknown while the controller of the item's domain is unreachable.
+    #: Whether items are hidden while their domain's controller is unreachable, because their status is unknown.
     needs_link: bool = False
-    #: True: it arises because news is missing. So it is also unknown between two periodic syncs of that controller.
+    #: Whether the problem is inferred from a lack of updates. Such items are also hidden between periodic syncs.
     by_timeout: bool = False
 
     @property
     def name(self) -> str:
-        """The kind as users write it, such as "node-drift"."""
+        """The user-facing name, such as "node-drift"."""
         return KIND_NAMES[self.number]
 
     def __repr__(self) -> str:
@@ -49,7 +50,7 @@ class AttentionKind:
 
 
 class Cause(NamedTuple):
-    """Identifies an item."""
+    """The key that uniquely identifies a condition and its attention item."""
 
     kind: AttentionKind
     domain: str
@@ -58,41 +59,41 @@ class Cause(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A problem that exists now."""
+    """An active problem found by a check or probe."""
 
     kind: AttentionKind
     domain: str
     subject: str
     severity: Severity
     since_ms: int
-    #: Describes the cause. Contains no ages, because these would change all the time.
+    #: Description of the problem. Must not include ages, which would update the item constantly.
     message: str
-    #: A command line for the next step.
+    #: A suggested command for investigating or fixing the problem.
     next_step: str
-    #: How far the limit is exceeded, as a factor from 1.
+    #: The factor by which a threshold is exceeded; at least 1.
     extent: float = 1.0
     #: Number of affected nodes.
     nodes: int = 0
-    #: For a node that is away: the relay through which it was connected, as "nodes/{id}". Empty: none.
+    #: The relay ("nodes/{id}") that an offline node was connected through, if any.
     relay: str = ""
-    #: The id for the title, if that of the subject tells people nothing.
+    #: Replaces the subject's ID in the title, for subjects whose ID is meaningless to users.
     about: str = ""
 
     @property
     def cause(self) -> Cause:
-        """What identifies this condition."""
+        """The key that identifies this condition."""
         return Cause(self.kind, self.domain, self.subject)
 
 
 class CheckResult(NamedTuple):
-    """The problems of one source, and when to check it again even if nothing is written."""
+    """The conditions found for one source, and an optional time at which to check the source again."""
 
     conditions: tuple[Condition, ...] = ()
     requeue_at_ms: int | None = None
 
 
 def item_id(cause: Cause) -> str:
-    """Returns the id of an item. It is the same at every controller, and marks in the log refer to it."""
-    constant = cause.kind.name.upper().replace("-", "_")
-    text = "\0".join((constant, cause.domain, cause.subject))
+    """Derives an item's ID from its cause. The ID must be stable across controllers, because marks refer to it."""
+    kind_name = cause.kind.name.upper().replace("-", "_")
+    text = "\0".join((kind_name, cause.domain, cause.subject))
     return hashlib.sha256(text.encode()).hexdigest()[:ID_DIGITS]

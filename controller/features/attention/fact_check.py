@@ -1,5 +1,6 @@
-"""How a check of the facts in the log is declared: of each subject of a collection, of each domain, or of its own
-sources. Checks of nodes are in `node_check.py`.
+"""Declarations for checks on replicated state: subject checks, domain checks and custom trackers.
+
+Node checks are declared with `node_check.py`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from federation.state.applied import AppliedCommit
 
 
 class CheckContext(NamedTuple):
-    """What a check sees: the facts of one log, present or past, at the controller of `own_domain`."""
+    """The input to a check: current or historical state, as seen by the controller of `own_domain`."""
 
     facts: Facts
     limits: AttentionLimits
@@ -24,10 +25,10 @@ class CheckContext(NamedTuple):
     now_ms: int
 
 
-#: Checks a subject, given its domain and its name.
+#: A function that checks a subject, given its domain and name.
 CheckSubject = Callable[[CheckContext, str, str], CheckResult]
 
-#: Checks a domain, given its id.
+#: A function that checks a domain, given its ID.
 CheckDomain = Callable[[CheckContext, str], CheckResult]
 
 
@@ -46,18 +47,21 @@ class DomainCheck(NamedTuple):
 
 
 def subject_check(collection: str) -> Callable[[CheckSubject], SubjectCheck]:
-    """Declares a check of each subject of a collection, such as "runs". It runs after each write to the subject."""
+    """Declares a check for every subject in a collection, such as "artifacts". It reruns when the subject changes."""
     return lambda evaluate: SubjectCheck(collection, evaluate)
 
 
 def domain_check(*aspects: Aspect[Any]) -> Callable[[CheckDomain], DomainCheck]:
-    """Declares a check of each domain. It runs after a change of authority, and a write of `aspects` in the domain."""
+    """Declares a check for every domain. It reruns when authority changes or one of the domain's `aspects` is
+    written.
+    """
     return lambda evaluate: DomainCheck(aspects, evaluate)
 
 
 class Tracker(ABC):
-    """A check that finds and names its sources itself, and may remember things between commits. A subclass declares
-    one. Each queue has its own instance.
+    """Base class for checks that define their own sources (units of evaluation) and may keep state between commits.
+
+    Subclasses are discovered automatically, and are instantiated once per attention queue.
     """
 
     def __init__(self, facts: Facts) -> None:
@@ -65,7 +69,7 @@ class Tracker(ABC):
 
     @abstractmethod
     def touched(self, applied: AppliedCommit) -> Iterable[str]:
-        """Returns the sources that a commit touched. Runs with every commit, so it reads no values."""
+        """Returns the sources affected by a commit. Called for every commit, so it must not decode values."""
 
     @abstractmethod
     def everything(self) -> Iterable[str]:
@@ -73,8 +77,8 @@ class Tracker(ABC):
 
     @abstractmethod
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """Returns the conditions of `owner_of(source)`."""
+        """Evaluates a source and returns the conditions for `owning_source(source)`."""
 
     def owner_of(self, source: str) -> str:
-        """Returns the source whose conditions an evaluation of `source` replaces."""
+        """Returns the source under which the conditions from evaluating `source` are stored."""
         return source

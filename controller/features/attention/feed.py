@@ -1,8 +1,8 @@
-"""Keeps the attention queue current. The checks are in `checks/` and `probes/`.
+"""Keeps the attention queue up to date by running the checks in `checks/` and the probes in `probes/`.
 
-Nodes are followed through the columns of the read model, which tell what has changed for which rows. `screening.py`
-checks these rows in bulk. What it cannot decide, and all other sources that a commit touched, wait in a work queue.
-All this is done in short slices between calls. While anything waits, the queue reports that it is incomplete.
+The read model reports which node rows have changed, and `screening.py` checks those rows in bulk. Nodes that need a
+full check go into a work queue, together with all other sources affected by a commit. The work runs in short time
+slices so that it does not delay RPCs. The attention queue is reported as incomplete while work is pending.
 """
 
 from __future__ import annotations
@@ -17,16 +17,19 @@ from itertools import islice
 
 import numpy as np
 
-from controller.features.attention.catalogue import declared
+from controller.features.attention.catalogue import find_declarations
 from controller.features.attention.checks.trust import check_attestation, check_supply_chain
 from controller.features.attention.conditions import AttentionKind, Cause, CheckResult, Condition
 from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Probe, ProbeContext
-from controller.features.attention.probes.vulnerabilities import VULNERABILITY, condition_of
+from controller.features.attention.probes.vulnerabilities import (
+    VULNERABILITY,
+    vulnerability_condition,
+)
 from controller.features.attention.queue import AttentionQueue
-from controller.features.attention.scores import weight_of
-from controller.features.attention.screening import Rows, Screening
-from controller.features.attention.sources import FactSources
+from controller.features.attention.scores import kind_weight
+from controller.features.attention.screening import NodeScreener, Rows
+from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.attention.signals import Signals, VulnerabilityItem, VulnerabilitySignal
 from controller.fleet.twin.measurements import NodeChange
@@ -42,36 +45,36 @@ from controller.telemetry.catalogue import GaugeValue
 from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, RETIREMENT, SUPPLY_POLICY
 from federation.state.applied import AppliedCommit
 
-#: Pause between two rounds of work on touched sources. An operator who watches the screen sees no delay.
+#: Minimum interval between evaluation rounds, in seconds. Short enough that users notice no delay.
 PAUSE_S = 0.2
 
-#: Seconds between two runs of the probes.
-SWEEP_S = 2.0
+#: Interval between probe runs, in seconds.
+PROBE_INTERVAL_S = 2.0
 
-#: The same for slow probes.
-SLOW_SWEEP_S = 30.0
+#: Interval between runs of slow probes, in seconds.
+SLOW_PROBE_INTERVAL_S = 30.0
 
-#: Sources that one call evaluates first, so that it sees the writes just before it. This takes about five milliseconds.
-#: The rest is done in the background.
-MAX_SETTLED = 32
+#: Maximum number of pending sources that an RPC evaluates inline so that it reflects recent writes (about 5 ms). The
+#: rest are evaluated in the background.
+MAX_INLINE_SOURCES = 32
 
-#: Rows that are screened in one slice. This takes one or two milliseconds.
-SCREENED_AT_ONCE = 256
+#: Number of rows screened per time slice (1 to 2 ms).
+ROWS_PER_SLICE = 256
 
-#: Single items that get their texts in one slice. This takes about a millisecond.
-DESCRIBED_AT_ONCE = 4
+#: Number of item descriptions computed per time slice (about 1 ms).
+DESCRIPTIONS_PER_SLICE = 4
 
-#: The source that has all nodes screened: at the start, and after a failure.
+#: Pseudo-source that triggers screening of all nodes, at startup and after a failure.
 _ALL_NODES = "all nodes"
 
-#: Begins the source of the vulnerabilities of a domain. A thousand domains are too many for one run of a probe.
-_VULNERABILITIES = "vulnerabilities of "
+#: Prefix of the per-domain vulnerability sources. A single probe would be too slow with a thousand domains.
+_VULNERABILITY_PREFIX = "vulnerabilities of "
 
-_PROBES = declared(Probe)
+_PROBES = find_declarations(Probe)
 
 
 class AttentionFeed:
-    """Feeds the attention queue of one replica while `run` runs. `peers` returns the links to controllers."""
+    """Keeps a replica's attention queue up to date. `peers` returns the status of the links to other controllers."""
 
     def __init__(
         self, replica: Replica, peers: Callable[[], Sequence[PeerView]], signals: Signals
@@ -84,12 +87,12 @@ class AttentionFeed:
         self._limits = replica.config.attention.limits()
         self.weights: AttentionWeights = replica.config.attention.weights()
         self.queue = AttentionQueue(self._describe, replica.config.attention.group_threshold)
-        self._facts = FactSources(self._state, replica.histories.of, self._limits, self._domain)
+        self._facts = SourceEvaluator(self._state, replica.histories.of, self._limits, self._domain)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
-        #: Sources of conditions, and the names of `_named_sources`.
+        #: Sources awaiting evaluation, including the keys of `_named_sources`.
         self._sources: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._nodes = replica.nodes
-        self._screening = Screening(
+        self._screening = NodeScreener(
             self._nodes.columns, self.queue, self.is_enabled, self._sources.add_all
         )
         self._named_sources: dict[str, Callable[[int], CheckResult]] = {
@@ -97,44 +100,44 @@ class AttentionFeed:
             "slow probes": partial(self._run_probes, slow=True),
             _ALL_NODES: self._mark_all_nodes,
         }
-        #: When sources must be evaluated although nothing is written, in milliseconds since the epoch.
+        #: Scheduled re-evaluations, with deadlines in milliseconds since the epoch.
         self._requeued: DeadlineQueue[str] = DeadlineQueue()
-        #: For some checks of nodes, the domains below which something changed that only they read.
+        #: For each node check, the root domains of the subtrees in which it must run again.
         self._changed_below: dict[NodeCheck, set[str]] = {}
-        #: The signal that was last read, and its items by source.
+        #: The most recently processed vulnerability signal, and its items by source.
         self._matched: VulnerabilitySignal | None = None
         self._vulnerabilities: dict[str, list[VulnerabilityItem]] = {}
         self._changed = asyncio.Event()
-        #: Whether everything was evaluated at some time since the start. Until then, a missing item may not have ended.
+        #: Whether the initial evaluation has finished. Until then, an item's absence does not mean that it has ended.
         self.has_caught_up = False
 
     @property
     def complete(self) -> bool:
-        """Returns whether the items show everything that this replica knows."""
+        """Whether the queue reflects all of this replica's state."""
         signals = self._signals.read(VulnerabilitySignal)
-        if any(each.items is None or each is not self._matched for each in signals):
+        if any(signal.items is None or signal is not self._matched for signal in signals):
             return False
         return self.has_caught_up and self._is_idle and not self._nodes.freshness().pending
 
     def may_exist(self, cause: Cause) -> bool:
-        """Tells whether a cause may exist although the queue does not have it."""
+        """Returns whether a cause that is absent from the queue may still exist. Applies only to vulnerabilities."""
         if cause.kind is not VULNERABILITY or cause.domain in self._state.authority.retired:
             return False
         signals = self._signals.read(VulnerabilitySignal) if self.is_enabled(cause.kind) else ()
-        return any(each.may_exist(cause.domain, cause.subject) for each in signals)
+        return any(signal.may_exist(cause.domain, cause.subject) for signal in signals)
 
     @property
     def _is_idle(self) -> bool:
         is_screened = self._screening.is_idle and not self._changed_below
-        # A probe that has just become due is no backlog: nothing is known that the items do not show.
+        # A probe that has just become due is not a backlog, because it does not represent an unprocessed change.
         return is_screened and not self._sources.has_backlog and self.queue.is_refreshed
 
     def is_enabled(self, kind: AttentionKind) -> bool:
-        """Returns whether a kind creates items. A kind with weight 0 creates none."""
-        return weight_of(self.weights, kind) > 0
+        """Returns whether a kind is enabled. A weight of 0 disables it."""
+        return kind_weight(self.weights, kind) > 0
 
     async def run(self) -> None:
-        """Feeds the queue until cancelled. Starts when the log has been replayed."""
+        """Waits for the event log to be replayed, then updates the queue until cancelled."""
         await self._replica.replayed()
         slices = TimeSlices()
         with self._replica.changes.listen(self._on_commit), self._nodes.listen(self._on_rows):
@@ -142,27 +145,27 @@ class AttentionFeed:
             self._sources.scan(self._facts.everything)
             self._sources.scan(self._facts.of_authority)
             while True:
-                began_s = time.monotonic()
-                self._evaluate(self._sources.due(), DESCRIBED_AT_ONCE)
+                start_s = time.monotonic()
+                self._evaluate(self._sources.due(), DESCRIPTIONS_PER_SLICE)
                 if self._is_idle:
                     self.has_caught_up = self._nodes.has_caught_up
                     await self._sources.wait(PAUSE_S, self._longest_wait_s())
                 else:
-                    await slices.rest(min(time.monotonic() - began_s, MAX_COUNTED_S))
+                    await slices.rest(min(time.monotonic() - start_s, MAX_COUNTED_S))
 
     def _longest_wait_s(self) -> float:
         next_ms = min(self._requeued.next_at() or math.inf, self._screening.next_due_ms)
-        left_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
-        return min(max(0.0, left_s), SWEEP_S)
+        remaining_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
+        return min(max(0.0, remaining_s), PROBE_INTERVAL_S)
 
     async def settle(self) -> None:
-        """Evaluates what earlier commits touched, up to a limit that is acceptable within a call."""
+        """Processes a limited amount of pending work, so that the calling RPC reflects recent commits."""
         self._nodes.columns.mark_ended(wall_clock_ms())
-        for _ in range(MAX_SETTLED // SLICE):
+        for _ in range(MAX_INLINE_SOURCES // SLICE):
             if not self._nodes.work(SLICE):
                 break
             await asyncio.sleep(0)
-        self._evaluate(islice(self._sources.due(math.inf), MAX_SETTLED), MAX_SETTLED)
+        self._evaluate(islice(self._sources.due(math.inf), MAX_INLINE_SOURCES), MAX_INLINE_SOURCES)
 
     async def changed(self, timeout_s: float) -> None:
         """Waits until an item changes, for at most `timeout_s` seconds."""
@@ -175,11 +178,11 @@ class AttentionFeed:
 
     def gauges(self) -> Iterator[GaugeValue]:
         """Yields the number of items by kind and severity."""
-        counts = Counter((each.kind, each.severity) for each in self.queue.items())
+        counts = Counter((item.kind, item.severity) for item in self.queue.items())
         for (kind, severity), count in counts.items():
             yield catalogue.ATTENTION_ITEMS, count, kind.name, severity.name.lower()
 
-    # Finding sources.
+    # Change tracking.
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._sources.add_all(self._facts.touched(applied))
@@ -201,7 +204,7 @@ class AttentionFeed:
         self._sources.wake()
 
     def _mark_below(self, domain: str, check: NodeCheck) -> None:
-        """Has a check run for the nodes in a domain's subtree."""
+        """Schedules a check for all nodes in a domain's subtree."""
         self._changed_below.setdefault(check, set()).add(domain)
         self._sources.wake()
 
@@ -209,12 +212,12 @@ class AttentionFeed:
         self._screening.mark(np.arange(len(self._nodes.columns)))
         return CheckResult()
 
-    # Evaluating sources.
+    # Evaluation.
 
     def _evaluate(self, sources: Iterable[str], max_described: int) -> None:
-        now_ms, before = wall_clock_ms(), self.queue.revision
-        while (late := self._requeued.take(now_ms)) is not None:
-            self._sources.add(late)
+        now_ms, initial_revision = wall_clock_ms(), self.queue.revision
+        while (due_source := self._requeued.take(now_ms)) is not None:
+            self._sources.add(due_source)
         self._facts.begin(now_ms)
         self._note_vulnerabilities()
         with self._sources.attempt(_ALL_NODES):
@@ -223,30 +226,35 @@ class AttentionFeed:
             with self._sources.attempt(source):
                 if source in self._named_sources:
                     self._put(source, self._named_sources[source](now_ms))
-                elif source.startswith(_VULNERABILITIES):
+                elif source.startswith(_VULNERABILITY_PREFIX):
                     items = self._vulnerabilities.get(source, ())
-                    self._put(source, CheckResult(tuple(condition_of(e, now_ms) for e in items)))
+                    self._put(
+                        source,
+                        CheckResult(tuple(vulnerability_condition(item, now_ms) for item in items)),
+                    )
                 else:
                     self._put(*self._read(source))
                 self._sources.done(source)
         self.queue.refresh(max_described)
-        if self.queue.revision != before:
+        if self.queue.revision != initial_revision:
             self._notify()
 
     def _screen(self, now_ms: int) -> None:
         while self._changed_below:
             check, roots = self._changed_below.popitem()
-            domains = {each for root in roots for each in self._state.authority.subtree_of(root)}
+            domains = {
+                domain for root in roots for domain in self._state.authority.subtree_of(root)
+            }
             self._screening.mark_for(
                 np.flatnonzero(self._nodes.columns.in_domains(domains)), [check]
             )
         self._screening.mark_due(now_ms)
-        self._screening.run(self._facts.context, SCREENED_AT_ONCE)
+        self._screening.run(self._facts.context, ROWS_PER_SLICE)
 
     def _read(self, source: str) -> tuple[str, CheckResult]:
-        """Evaluates a source by its facts."""
-        # The columns must see each report that a check sees. Else they would miss a change that the next one takes
-        # back.
+        """Evaluates a source against the replicated state. Returns the owning source and the result."""
+        # Update the columns first, so that they see the same report as the check. Otherwise, if the next report
+        # reverted the change, the columns would see no difference and the check would not rerun.
         if self._nodes.is_touched(subject := source.partition(":")[2]):
             self._nodes.read_now(subject)
         return self._facts.evaluate(source)
@@ -258,10 +266,14 @@ class AttentionFeed:
             self._requeued.put(source, result.requeue_at_ms)
         if result.conditions:
             self._screening.note_conditions(source)
-        retired = self._state.authority.retired
+        retired_domains = self._state.authority.retired
         self.queue.put(
             source,
-            [c for c in result.conditions if self.is_enabled(c.kind) and c.domain not in retired],
+            [
+                condition
+                for condition in result.conditions
+                if self.is_enabled(condition.kind) and condition.domain not in retired_domains
+            ],
         )
 
     def _notify(self) -> None:
@@ -274,21 +286,23 @@ class AttentionFeed:
             conditions += self._read(source)[1].conditions
         return conditions
 
-    # Sources other than facts.
+    # Vulnerabilities and probes.
 
     def _note_vulnerabilities(self) -> None:
-        """Adds the sources of the domains whose vulnerabilities have changed."""
+        """Queues a source for each domain whose vulnerabilities have changed."""
         signal = next(self._signals.read(VulnerabilitySignal), None)
         if signal is self._matched:
             return
         old, new = self._vulnerabilities, defaultdict(list)
         for item in (signal.items if signal else None) or ():
-            new[_VULNERABILITIES + item.domain].append(item)
+            new[_VULNERABILITY_PREFIX + item.domain].append(item)
         self._matched, self._vulnerabilities = signal, new
-        self._sources.add_all(each for each in old | new if old.get(each) != new.get(each))
+        self._sources.add_all(source for source in old | new if old.get(source) != new.get(source))
 
     def _run_probes(self, now_ms: int, *, slow: bool) -> CheckResult:
-        self._sources.add("slow probes" if slow else "probes", SLOW_SWEEP_S if slow else SWEEP_S)
+        self._sources.add(
+            "slow probes" if slow else "probes", SLOW_PROBE_INTERVAL_S if slow else PROBE_INTERVAL_S
+        )
         context = ProbeContext(self._replica, self._peers, self._signals, self._limits, now_ms)
         probes = (
             probe

@@ -1,4 +1,4 @@
-"""Selects items of the attention queue for clients, sorts them, and composes `AttentionItem` messages."""
+"""Filters and ranks attention items, and converts them to `AttentionItem` messages."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from controller.features.attention.catalogue import KINDS
-from controller.features.attention.marks import MarkState, applies_to, state_of
-from controller.features.attention.queue import AttentionQueue, Item
-from controller.features.attention.scores import Score, score_of
+from controller.features.attention.marks import MarkState, applies_to, get_mark_state
+from controller.features.attention.queue import AttentionQueue, QueueItem
+from controller.features.attention.scores import Score, compute_score
 from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.facts import (
     Facts,
@@ -35,55 +35,59 @@ from souverix.v1 import attention_pb2
 class ScoredItem(NamedTuple):
     """An item with its current score, state and mark."""
 
-    item: Item
+    item: QueueItem
     score: Score
     state: MarkState
     mark: Write | None
-    #: How many of its nodes match the filter of nodes, if there is one.
+    #: Number of the item's nodes that match the request's node filter, if it has a filter.
     matching: int = 0
 
     @property
     def order(self) -> tuple[float, str]:
-        """Sorts the highest score first, then by id, so that the order is the same at every controller."""
+        """Sort key: highest score first. Ties are broken by ID, so that all controllers use the same order."""
         return -self.score.value, self.item.id
 
 
 class ItemFilter:
-    """Selects the items of a list or a watch. Raises `InvalidWrite` or `NotFound` for an invalid query."""
+    """The filters of a list or watch request. The constructor raises `InvalidWrite` or `NotFound` if they are
+    invalid.
+    """
 
     def __init__(self, replica: Replica, request: Any) -> None:
         self._replica, self._request = replica, request
         self._scope = DomainScope(replica, request)
         self.domains, self.covers = self._scope.domains, self._scope.holds
         for name, valid_values in (("kinds", KINDS), ("states", MarkState)):
-            if not set(getattr(request, name)) <= {int(each) for each in valid_values}:
-                raise InvalidField(name, "holds a value that is none of them")
+            if not set(getattr(request, name)) <= {int(value) for value in valid_values}:
+                raise InvalidField(name, "contains an unknown value")
         if not 0 <= request.min_score < math.inf:
-            raise InvalidField("min_score", "is negative or no number; leave it out for any")
+            raise InvalidField("min_score", "must be a finite, non-negative number")
         self._kinds = frozenset(request.kinds)
         self._states = frozenset(request.states) or frozenset({MarkState.OPEN})
         self._min_score: float = request.min_score
 
     async def nodes(self) -> set[str] | None:
-        """Returns the nodes that match, or None without a filter of nodes. Raises what `select_nodes` raises."""
+        """Returns the nodes that match the node filter, or None if there is no filter. Propagates `select_nodes`
+        errors.
+        """
         if not self._request.node_filter:
             return None
         return await (await select_nodes(self._replica, self._request, self.domains())).subjects()
 
-    def may_hold(self, item: Item) -> bool:
-        """Tells whether an item can match, by its kind and domain."""
+    def may_hold(self, item: QueueItem) -> bool:
+        """Returns whether an item matches the kind and domain filters."""
         if self._kinds and item.kind.number not in self._kinds:
             return False
         return self._scope.holds(item.domain)
 
     def holds(self, scored: ScoredItem) -> bool:
-        """Tells whether an item matches by its current state and score."""
-        least = self._min_score
-        return scored.state in self._states and (not least or scored.score.value >= least)
+        """Returns whether an item matches the state and minimum score filters."""
+        min_score = self._min_score
+        return scored.state in self._states and (not min_score or scored.score.value >= min_score)
 
 
 class ItemReader:
-    """Reads items for answers, with the marks in `facts`. `freshness` returns how fresh an answer is."""
+    """Reads items from the queue and adds their scores, their marks from `facts`, and data freshness."""
 
     def __init__(
         self,
@@ -100,14 +104,14 @@ class ItemReader:
     def select(
         self, item_filter: ItemFilter, nodes: set[str] | None, now_ms: int
     ) -> list[ScoredItem]:
-        """Returns the matching items, highest score first. Groups limit how many a domain can have.
+        """Returns the matching items, highest score first. Grouping keeps the number of items per domain small.
 
-        `nodes` is from `ItemFilter.nodes`.
+        `nodes` is the result of `ItemFilter.matching_nodes`.
         """
         freshness = self._freshness()
         selected = []
         for item in self._queue.items():
-            if is_known(item, freshness) and item_filter.may_hold(item):
+            if is_status_known(item, freshness) and item_filter.may_hold(item):
                 scored = self.score(item, now_ms, self._facts)
                 if nodes is not None:
                     scored = scored._replace(matching=self._queue.count_among(item, nodes))
@@ -115,13 +119,14 @@ class ItemReader:
                     selected.append(scored)
         return sorted(selected, key=attrgetter("order"))
 
-    def score(self, item: Item, now_ms: int, facts: Facts) -> ScoredItem:
+    def score(self, item: QueueItem, now_ms: int, facts: Facts) -> ScoredItem:
         """Returns an item with its current score, state and mark."""
         mark = facts.winner(mark_key(item))
         path: Sequence[str] = ()
-        if self._weights.domains:  # Few fleets have any, and each list scores all items.
+        # Skip the path lookup in the common case that no domain weights are configured.
+        if self._weights.domains:
             path = committed(facts).authority.path_of(item.domain) or (item.domain,)
-        score = score_of(
+        score = compute_score(
             self._weights,
             item.kind,
             item.severity,
@@ -130,27 +135,31 @@ class ItemReader:
             item.extent,
             path,
         )
-        return ScoredItem(item, score, state_of(mark.body() if mark else None, item, now_ms), mark)
+        return ScoredItem(
+            item, score, get_mark_state(mark.body() if mark else None, item, now_ms), mark
+        )
 
     def messages(
-        self, scored: Iterable[ScoredItem], facts: Facts | None = None
+        self, scored_items: Iterable[ScoredItem], facts: Facts | None = None
     ) -> Iterator[attention_pb2.AttentionItem]:
-        """Converts items to messages. The marks are those in `facts`, or those of this reader."""
+        """Converts items to API messages. `facts` overrides the state from which etags and mark times are read."""
         freshness = self._freshness()
-        for each in scored:
-            yield _message_of(facts or self._facts, each, freshness)
+        for scored_item in scored_items:
+            yield _item_to_message(facts or self._facts, scored_item, freshness)
 
 
-def is_known(item: Item, freshness: Freshness) -> bool:
-    """Tells whether an item is known to exist now. The connectivity of nodes is unknown while their controller cannot
-    be reached. If it syncs periodically and is on time, what it last reported counts.
+def is_status_known(item: QueueItem, freshness: Freshness) -> bool:
+    """Returns whether there is enough current information to report an item.
+
+    Node connectivity is unknown while the node's controller is unreachable. If that controller syncs periodically and
+    is on schedule, its last report is still considered valid.
     """
     if not item.kind.needs_link or freshness.unreachable_since_ms(item.domain) is None:
         return True
     return not item.kind.by_timeout and bool(freshness.schedules(item.domain))
 
 
-def _message_of(
+def _item_to_message(
     facts: Facts, scored: ScoredItem, freshness: Freshness
 ) -> attention_pb2.AttentionItem:
     item, score = scored.item, scored.score
@@ -182,8 +191,8 @@ def _message_of(
     return message
 
 
-def mark_key(item: Item) -> Key[attention_pb2.AttentionMark]:
-    """Returns the key that holds the mark of an item."""
+def mark_key(item: QueueItem) -> Key[attention_pb2.AttentionMark]:
+    """Returns the key under which an item's mark is stored."""
     return Key(item.domain, item_name(item.id), ATTENTION_MARK)
 
 
@@ -192,8 +201,8 @@ def item_name(id_: str) -> str:
     return f"attention/{id_}"
 
 
-def item_etag(facts: Facts, item: Item) -> str:
-    """Returns an etag that changes with each mark."""
+def item_etag(facts: Facts, item: QueueItem) -> str:
+    """Returns an item's etag, which changes whenever the item is marked."""
     return compute_resource_etag(
         facts, siblings_by_key(facts, item.domain, item_name(item.id), [ATTENTION_MARK])
     )

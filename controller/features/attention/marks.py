@@ -1,10 +1,10 @@
-"""Decides what an operator's mark on an item means, and which marks are valid.
+"""Rules for marks, which record that an operator has acknowledged or snoozed an attention item.
 
-A mark names the occurrence it was made for. It counts until one of these happens:
+A mark is tied to one occurrence of a problem. It stops applying when:
 
-- It is withdrawn, or its snooze ends.
+- It is withdrawn, or the snooze expires.
 - The item becomes more severe, or affects twice as many nodes.
-- Everything it was made for has ended.
+- All the conditions that existed when the mark was created have ended.
 """
 
 from __future__ import annotations
@@ -12,51 +12,53 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from controller.features.attention.queue import Item
+from controller.features.attention.queue import QueueItem
 from controller.fleet.facts import timestamp
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attention_pb2
 
-#: A mark no longer counts when the number of affected nodes has grown by this factor.
-GROWN_FACTOR = 2
+#: A mark stops applying when the number of affected nodes grows by this factor.
+REOPEN_GROWTH_FACTOR = 2
 
-#: Longest snooze. Something that nobody wants to see for longer does not belong in the queue.
+#: Maximum snooze duration. A problem that can be ignored for longer does not belong in the queue.
 MAX_SNOOZE_S = 30 * 86_400
 
 #: Reason recorded when a controller withdraws a mark.
-CAUSE_ENDED = "its cause has ended"
+CAUSE_ENDED = "the problem was resolved"
 
 
 class MarkState(enum.IntEnum):
-    """The state of an item. Numbers are those of the protocol (`AttentionState`)."""
+    """The state of an attention item. Values match the protobuf enum `AttentionState`."""
 
     OPEN = 1
     ACKNOWLEDGED = 2
     SNOOZED = 3
 
 
-#: States of a mark that is in force. OPEN withdraws an earlier mark.
+#: The states of an active mark. A mark with state OPEN withdraws the previous mark.
 ACTIVE_STATES: Final = (
     attention_pb2.ATTENTION_STATE_ACKNOWLEDGED,
     attention_pb2.ATTENTION_STATE_SNOOZED,
 )
 
 
-def applies_to(mark: attention_pb2.AttentionMark, item: Item) -> bool:
-    """Returns whether a mark still counts for an item."""
+def applies_to(mark: attention_pb2.AttentionMark, item: QueueItem) -> bool:
+    """Returns whether a mark still applies to an item."""
     if mark.state not in ACTIVE_STATES:
         return False
     if mark.severity and item.severity > mark.severity:
         return False
-    if mark.node_count and item.nodes >= GROWN_FACTOR * mark.node_count:
+    if mark.node_count and item.nodes >= REOPEN_GROWTH_FACTOR * mark.node_count:
         return False
     if not item.kind.dated or not mark.HasField("occurrence_time"):
         return True
     return item.since_ms <= mark.occurrence_time.ToMilliseconds()
 
 
-def state_of(mark: attention_pb2.AttentionMark | None, item: Item, now_ms: int) -> MarkState:
-    """Returns the current state of an item."""
+def get_mark_state(
+    mark: attention_pb2.AttentionMark | None, item: QueueItem, now_ms: int
+) -> MarkState:
+    """Returns whether an item is open, acknowledged or snoozed at `now_ms`."""
     if mark is None or not applies_to(mark, item):
         return MarkState.OPEN
     if (
@@ -68,34 +70,47 @@ def state_of(mark: attention_pb2.AttentionMark | None, item: Item, now_ms: int) 
 
 
 def check_mark(state: int, reason: str, snooze_ms: int) -> None:
-    """Checks a request to mark an item. Raises `InvalidWrite`."""
+    """Validates a request to mark an item. Raises `InvalidWrite` if it is invalid."""
     if state not in set(MarkState):
         raise InvalidWrite("state is required: acknowledged, snoozed or open", field="state")
     if not reason and state != MarkState.OPEN:
         raise InvalidWrite(
-            "reason is required: say what is known, or being done, or why it can wait",
+            "reason is required when acknowledging or snoozing an attention item",
             field="reason",
         )
-    longest_ms = MAX_SNOOZE_S * 1000 if state == MarkState.SNOOZED else 0
-    if not min(longest_ms, 1) <= snooze_ms <= longest_ms:
+    max_snooze_ms = MAX_SNOOZE_S * 1000 if state == MarkState.SNOOZED else 0
+    if not min(max_snooze_ms, 1) <= snooze_ms <= max_snooze_ms:
         raise InvalidWrite(
-            f"snooze is needed to snooze an item, and only then: at most {MAX_SNOOZE_S // 86_400} days",
+            f"snooze must be a positive duration of at most {MAX_SNOOZE_S // 86_400} days when "
+            "snoozing an item, and unset otherwise",
             field="snooze",
         )
 
 
 def new_mark(
-    item: Item,
+    item: QueueItem,
     previous: attention_pb2.AttentionMark | None,
     state: int,
     reason: str,
     snooze_ms: int,
     now_ms: int,
 ) -> attention_pb2.AttentionMark:
-    """Returns a mark that replaces the present one. Raises `WrongState` if there is none to withdraw."""
+    """Builds a mark that acknowledges, snoozes or reopens an item.
+
+    Args:
+        item: The item to mark. Its severity and node count are recorded to detect escalation.
+        previous: The item's existing mark, if any.
+        state: The requested `MarkState`.
+        reason: The operator's explanation.
+        snooze_ms: The snooze duration, or 0 for other states.
+        now_ms: The current time, in milliseconds since the epoch.
+
+    Raises:
+        WrongState: If the request reopens an item that has no active mark.
+    """
     if state == MarkState.OPEN and (previous is None or previous.state not in ACTIVE_STATES):
         raise WrongState(
-            f"attention/{item.id} is neither acknowledged nor snoozed; there is nothing to take back",
+            f"cannot reopen attention/{item.id}: it is neither acknowledged nor snoozed",
             subject=f"attention/{item.id}",
             domain=item.domain,
         )
@@ -107,13 +122,13 @@ def new_mark(
         kind=item.kind.number,
         subject=item.subject,
         snooze_until=timestamp(now_ms + snooze_ms) if snooze_ms else None,
-        # The members of a group change. The mark counts for all that were in the group when it was made.
+        # Group membership changes over time, so the mark covers every member whose problem has started by now.
         occurrence_time=timestamp(now_ms if item.is_group else item.since_ms),
     )
 
 
-def withdrawal(previous: attention_pb2.AttentionMark) -> attention_pb2.AttentionMark:
-    """Returns a mark that withdraws the one on an ended item, so that it does not count for the next occurrence."""
+def build_withdrawal(previous: attention_pb2.AttentionMark) -> attention_pb2.AttentionMark:
+    """Builds a mark that withdraws `previous` after its item has ended, so that it cannot hide a recurrence."""
     return attention_pb2.AttentionMark(
         state=attention_pb2.ATTENTION_STATE_OPEN,
         reason=CAUSE_ENDED,

@@ -1,4 +1,4 @@
-"""How a check of nodes is declared, and what it sees of a node."""
+"""The `node_check` decorator, and the single-node and vectorized views that node checks receive."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ DECOMMISSIONING: Final = (
     LifecycleStage.DECOMMISSIONING_EMERGENCY,
 )
 
-#: In the other stages, somebody works on the node, or it has left. Drift and lost connectivity are expected then.
+#: Stages in which drift and lost connectivity are unexpected, because the node is not being serviced or removed.
 IN_SERVICE: Final = frozenset(LifecycleStage) - {
     *MAINTENANCE,
     *DECOMMISSIONING,
@@ -39,22 +39,22 @@ IN_SERVICE: Final = frozenset(LifecycleStage) - {
     LifecycleStage.RETIRED,
 }
 
-#: A quarantine has its own item, which says more than the node's health or drift.
+#: Stages in which health and drift are reported. Quarantined nodes already have a more specific item.
 OPERATING: Final = IN_SERVICE - {LifecycleStage.QUARANTINED}
 
-#: Returns the transitions of a subject's aspect, in order.
-History = Callable[[str, Aspect[Any]], Sequence[Write]]
+#: A function that returns the transitions of a subject's aspect, oldest first.
+HistoryReader = Callable[[str, Aspect[Any]], Sequence[Write]]
 
 M = TypeVar("M", bound=Message)
 
 
 class CheckedNode:
-    """One node while it is checked. What several checks need is read once."""
+    """The view of one node that is passed to checks. Values used by several checks are cached."""
 
     def __init__(
         self,
         context: CheckContext,
-        history: History,
+        history: HistoryReader,
         analyzer: DriftAnalyzer,
         supply_policy: AdmissionPolicy,
         node_at: NodeAt,
@@ -68,22 +68,22 @@ class CheckedNode:
         self.id = node_at.subject.partition("/")[2]
         self.lifecycle, self.stage_since_ms = self.dated_value(LIFECYCLE, "last_transition_time")
         self.stage = get_lifecycle_stage(self.lifecycle)
-        #: The earliest time at which a check may have another result, although nothing is written.
+        #: The earliest time at which a check's result may change without a write.
         self.requeue_at_ms: int | None = None
 
     @cached_property
     def report(self) -> node_pb2.ActualState:
-        """The last report; empty if the node never reported."""
+        """The node's latest report, or an empty report if it has never reported."""
         return self.value(ACTUAL_STATE) or node_pb2.ActualState()
 
     @cached_property
     def report_ms(self) -> int | None:
-        """When the last report took effect; None if the node never reported."""
+        """When the latest report took effect, or None if the node has never reported."""
         return self.written_ms(ACTUAL_STATE)
 
     @cached_property
     def drift(self) -> NodeDrift:
-        """The comparison with its desired state."""
+        """The node's drift from its desired state."""
         return self.analyzer.drift_of(self.at)
 
     def key(self, aspect: Aspect[Any]) -> Key:
@@ -100,7 +100,10 @@ class CheckedNode:
         return None if write is None else effective_ms(self.facts, self.key(aspect), write)
 
     def dated_value(self, aspect: Aspect[M], time_field: str) -> tuple[M, int]:
-        """Returns a value and since when it holds, by `time_field` or its event. Without one: an empty value and 0."""
+        """Returns an aspect's value and its start time, or an empty value and 0 if it was never written.
+
+        The time is read from `time_field` if that is set, and is otherwise the time the write took effect.
+        """
         key = self.key(aspect)
         write = self.facts.winner(key)
         if write is None:
@@ -113,7 +116,7 @@ class CheckedNode:
             self.requeue_at_ms = min(time_ms, self.requeue_at_ms or time_ms)
 
     def has_lasted(self, since_ms: int, duration_s: float) -> bool:
-        """Tells whether a duration has passed. If not, the node is checked again when it has."""
+        """Returns whether `duration_s` has elapsed since `since_ms`. If not, schedules a recheck for that time."""
         end_ms = since_ms + int(duration_s * 1000)
         self.requeue_at(end_ms)
         return self.now_ms >= end_ms
@@ -127,7 +130,16 @@ class CheckedNode:
         severity: Severity = Severity.MEDIUM,
         extent: float = 1.0,
     ) -> Condition:
-        """Returns a problem of this node. `step` has the arguments of the next command; by default, it describes it."""
+        """Builds a condition for this node.
+
+        Args:
+            kind: The kind of problem.
+            since_ms: When the problem started, in milliseconds since the epoch.
+            message: The description shown to operators.
+            step: Arguments of the suggested `souverixctl` command. Defaults to describing the node.
+            severity: The severity, which contributes to the score.
+            extent: The factor by which a threshold is exceeded; at least 1.
+        """
         next_step = f"souverixctl {step or f'describe node {self.id}'}"
         return Condition(
             kind, self.domain, self.subject, severity, since_ms, message, next_step, extent, 1
@@ -138,8 +150,11 @@ Mask = npt.NDArray[np.bool_]
 Times = npt.NDArray[np.int64]
 
 
-class Fleet:
-    """Many nodes at once: some rows of the read model's columns. `requeue_at` takes rows, and a time for each."""
+class NodeBatch:
+    """A vectorized view of a batch of rows in the node read model.
+
+    The `requeue_at` callback schedules rechecks. It receives an array of rows and an array of times.
+    """
 
     def __init__(
         self,
@@ -158,61 +173,63 @@ class Fleet:
         return self._columns.column(name, self._rows)
 
     def any_of(self, name: str, *values: int) -> Mask:
-        """Returns the nodes for which a column has one of some values."""
+        """Returns a mask of the nodes whose column `name` equals one of `values`."""
         column = self.column(name)
         return reduce(or_, (column == int(value) for value in values))
 
-    def where(self, name: str, holds: Callable[[Any], bool]) -> Mask:
-        """Returns the nodes for which a column of texts, such as "domain", has a value that fulfils a condition."""
+    def where(self, name: str, predicate: Callable[[Any], bool]) -> Mask:
+        """Returns a mask of the nodes whose string column `name`, such as "domain", satisfies `predicate`."""
         codes, values = self.column(name), self._columns.values[name].values
         results = np.zeros(len(values), np.bool_)
         for code in set(codes.tolist()):
-            results[code] = holds(values[code])
+            results[code] = predicate(values[code])
         return results[codes]
 
     def in_stages(self, stages: Collection[LifecycleStage]) -> Mask:
-        """Returns the nodes that are in one of some lifecycle stages."""
-        present, which = self._stages
-        return np.array([stage in stages for stage in present], np.bool_)[which]
+        """Returns a mask of the nodes that are in one of `stages`."""
+        distinct_stages, stage_indexes = self._stages
+        return np.array([stage in stages for stage in distinct_stages], np.bool_)[stage_indexes]
 
     @cached_property
     def _stages(self) -> tuple[list[LifecycleStage], npt.NDArray[np.intp]]:
-        """The stages that occur, and for each node the index of its stage among them."""
+        """The distinct stages in this batch, and each node's index into that list."""
         states = self._columns.values["lifecycle_state"].values
         pairs = self.column("recorded_phase").astype(np.int64) * len(states) + self.column(
             "lifecycle_state"
         )
-        distinct, which = np.unique(pairs, return_inverse=True)
-        parts = (divmod(pair, len(states)) for pair in distinct.tolist())
-        recorded = (lifecycle_pb2.LifecycleState(phase=p, state=states[code]) for p, code in parts)
-        return list(map(get_lifecycle_stage, recorded)), which
+        distinct_pairs, stage_indexes = np.unique(pairs, return_inverse=True)
+        parts = (divmod(pair, len(states)) for pair in distinct_pairs.tolist())
+        lifecycles = (
+            lifecycle_pb2.LifecycleState(phase=phase, state=states[code]) for phase, code in parts
+        )
+        return list(map(get_lifecycle_stage, lifecycles)), stage_indexes
 
     def has_lasted(self, nodes: Mask, since_ms: Times, duration_s: float) -> Mask:
-        """Returns those of some nodes for which a duration has passed. The others are checked again when it has."""
+        """Returns a mask of the `nodes` for which `duration_s` has elapsed, and schedules a recheck for the others."""
         end_ms = since_ms + int(duration_s * 1000)
         waiting = nodes & (end_ms > self.now_ms)
         self._requeue_at(self._rows[waiting], end_ms[waiting])
         return nodes & ~waiting
 
 
-class Members(NamedTuple):
-    """The nodes of a `Fleet` that have one kind of problem: all that a group shows of them.
+class GroupMembers(NamedTuple):
+    """The nodes in a `NodeBatch` that have one kind of problem, with just enough data to build a group item.
 
-    Time and severity are one for all nodes, or one for each. The time is `NEVER` for a node of which the columns do not
-    tell enough. It is checked by its facts.
+    `since_ms` and `severity` are either scalars or per-node arrays. A time of `NEVER` means that the columns are
+    inconclusive, and the node needs a full check.
     """
 
     kind: AttentionKind
     nodes: Mask | bool
     since_ms: Times | int
     severity: Column | Severity = Severity.MEDIUM
-    #: True: the conditions name the relay of each node.
+    #: Whether each condition records the node's relay.
     names_relay: bool = False
 
 
 CheckNode = Callable[[CheckedNode], Iterable[Condition]]
-Candidates = Callable[[Fleet], Mask]
-FindMembers = Callable[[Fleet], Iterable[Members]]
+Candidates = Callable[[NodeBatch], Mask]
+FindMembers = Callable[[NodeBatch], Iterable[GroupMembers]]
 
 
 class NodeCheck(NamedTuple):
@@ -226,11 +243,11 @@ class NodeCheck(NamedTuple):
 
     @property
     def source_prefix(self) -> str:
-        """Followed by "nodes/{id}", this is the source of the check's conditions for that node."""
+        """The prefix that is prepended to "nodes/{id}" to form this check's source name for a node."""
         return f"{self.evaluate.__name__}:"
 
 
-#: For `ignores`, in a check that reads neither a measurement nor a policy, nor the time of a report.
+#: The `ignores` value for checks that do not depend on measurements, policies or report times.
 MEASUREMENTS_AND_POLICIES: Final = NodeChange.MEASUREMENTS | NodeChange.POLICIES
 
 
@@ -241,11 +258,15 @@ def node_check(
     members: FindMembers | None = None,
     ignores: NodeChange = NodeChange.NOTHING,
 ) -> Callable[[CheckNode], NodeCheck]:
-    """Declares a check of the nodes in some lifecycle stages. It runs after each change for a node, except for the
-    kinds of change that it `ignores`.
+    """Declares a check that runs whenever a node changes.
 
-    Only `candidates` are checked. They may be too many, but must include each node that has the problem or will get it
-    by time alone. `members` is for problems that thousands of nodes have at once. It gets the candidates, and finds the
-    same as the check, at most one problem for each node. The check then runs only for the texts of single items.
+    Args:
+        candidates: A vectorized prefilter. False positives are allowed, but it must select every node that has the
+            problem or will develop it through the passage of time alone.
+        stages: The lifecycle stages in which nodes are checked.
+        members: An optional vectorized form of the check, for problems that can affect thousands of nodes. It receives
+            the candidates and must agree with the check, finding at most one problem per node. The check itself then
+            runs only for inconclusive nodes and to describe ungrouped items.
+        ignores: The types of change that do not trigger the check.
     """
     return lambda evaluate: NodeCheck(frozenset(stages), candidates, members, ignores, evaluate)

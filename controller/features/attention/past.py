@@ -1,4 +1,4 @@
-"""Computes what needed attention at a past time, by the rules of the present, from the facts of that time."""
+"""Computes a point-in-time view of the attention queue by running the current checks on historical state."""
 
 from __future__ import annotations
 
@@ -10,25 +10,30 @@ from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Condition
 from controller.features.attention.items import ItemReader
 from controller.features.attention.queue import AttentionQueue
-from controller.features.attention.scores import weight_of
-from controller.features.attention.sources import FactSources
+from controller.features.attention.scores import kind_weight
+from controller.features.attention.sources import SourceEvaluator
 from controller.replica.replica import Replica
 from controller.rpc.past import all_records_at, freshness_at
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
 
-#: Kinds that follow from what a controller measured. Its log does not say when they existed.
+#: Kinds that are based on live measurements, and so cannot be reconstructed from the event log.
 UNKNOWN_KINDS = sorted(kind.number for kind in KINDS.values() if not kind.from_log)
 
-#: Sources evaluated before other tasks may run. This takes about three milliseconds.
+#: Number of sources evaluated before yielding to the event loop (about 3 ms).
 SOURCES_PER_SLICE = 16
 
 
-async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) -> ItemReader:
-    """Returns a reader of the items that some domains had at a past time. Raises `ServiceError` or `LogError`."""
-    rules = replica.config.attention
-    facts, weights = await all_records_at(replica, domains, time_ms), rules.weights()
+async def build_historical_reader(
+    replica: Replica, domains: Sequence[str], time_ms: int
+) -> ItemReader:
+    """Builds a reader for the attention items that `domains` had at `time_ms`.
+
+    Raises `ServiceError` or `LogError` if the historical state cannot be loaded.
+    """
+    settings = replica.config.attention
+    facts, weights = await all_records_at(replica, domains, time_ms), settings.weights()
     freshness = freshness_at(replica, facts, time_ms)
 
     def history(subject: str, aspect: Aspect) -> list[Write]:
@@ -36,19 +41,26 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
         return [write for write in transitions if hlc_to_ms(write.stamp) <= time_ms]
 
     def describe(source: str) -> Sequence[Condition]:
-        return sources.evaluate(source)[1].conditions
+        return evaluator.evaluate(source)[1].conditions
 
-    sources = FactSources(facts, history, rules.limits(), replica.config.controller.domain)
-    sources.begin(time_ms)
-    queue = AttentionQueue(describe, rules.group_threshold)
+    evaluator = SourceEvaluator(facts, history, settings.limits(), replica.config.controller.domain)
+    evaluator.begin(time_ms)
+    queue = AttentionQueue(describe, settings.group_threshold)
     nodes = (
         subject for domain in domains for subject in replica.state.subjects_of(domain, "nodes")
     )
-    everything = chain(dict.fromkeys(nodes), sources.everything(), sources.of_authority())
-    for number, source in enumerate(everything, 1):
-        name, result = sources.evaluate(source)
-        queue.put(name, [each for each in result.conditions if weight_of(weights, each.kind) > 0])
-        if number % SOURCES_PER_SLICE == 0:
+    all_sources = chain(dict.fromkeys(nodes), evaluator.everything(), evaluator.of_authority())
+    for count, source in enumerate(all_sources, 1):
+        name, result = evaluator.evaluate(source)
+        queue.put(
+            name,
+            [
+                condition
+                for condition in result.conditions
+                if kind_weight(weights, condition.kind) > 0
+            ],
+        )
+        if count % SOURCES_PER_SLICE == 0:
             await asyncio.sleep(0)
     queue.refresh()
     return ItemReader(queue, weights, facts, lambda: freshness)

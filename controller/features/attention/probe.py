@@ -1,4 +1,4 @@
-"""How a probe is declared: a periodic check of what one controller observes, such as its disk or its links."""
+"""The `probe` decorator. A probe periodically checks a controller's local state, such as its disk or links."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from controller.sync.peer_view import PeerView
 
 
 class ProbeContext(NamedTuple):
-    """What a probe sees. `peers` returns the links to other controllers."""
+    """The input to a probe. `peers` returns the status of the links to other controllers."""
 
     replica: Replica
     peers: Callable[[], Sequence[PeerView]]
@@ -24,12 +24,12 @@ class ProbeContext(NamedTuple):
 
     @property
     def controller(self) -> str:
-        """The id of this controller."""
+        """This controller's ID."""
         return self.replica.config.controller.id
 
     @property
     def domain(self) -> str:
-        """The domain of this controller."""
+        """This controller's domain."""
         return self.replica.config.controller.domain
 
 
@@ -49,6 +49,6 @@ def probe(*, leader_only: bool = False, slow: bool = False) -> Callable[[RunProb
     return lambda run: Probe(leader_only, slow, run)
 
 
-def rough_extent(extent: float) -> float:
+def quantize_extent(extent: float) -> float:
     """Rounds down to a power of two, so that small changes do not update the item."""
     return 2.0 ** math.floor(math.log2(extent)) if extent > 1 else 1.0

@@ -1,12 +1,15 @@
-"""The items of the attention queue, kept up to date condition by condition.
+"""The in-memory attention queue, which incrementally turns conditions into items.
 
-Conditions are replaced by source: a check of a node, a conflict, or all links. Of each kind in each domain, at most
-`group_threshold` conditions are shown as single items; more become one group item. So there are few items, however many
-nodes there are, and readers look only at items. Little is stored for each condition, so that a million nodes with
-problems fit into memory.
+Each condition belongs to a source, such as one check on one node. Evaluating a source replaces all its conditions.
+Conditions are bucketed by kind and domain. A bucket with up to `group_threshold` conditions yields one item per
+condition, and a larger bucket yields a single group item. The number of items therefore stays small regardless of fleet
+size. Grouped node conditions are stored without their descriptions, so that a million of them fit in memory.
 
-While a relay is away, the nodes that are away behind it have no items. The relay's item counts them, and is at least as
-severe as each of them.
+While a relay is offline, the offline nodes behind it have no items of their own. The relay's item includes them in its
+node count, and is at least as severe as any of them.
+
+For example, with a threshold of 20, 25 disconnected nodes in a domain produce one group item. When five reconnect, the
+group item ends and 20 individual items appear. This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -23,43 +26,43 @@ from controller.features.attention.conditions import AttentionKind, Cause, Condi
 from controller.fleet.attention.rules import Severity
 from souverix.formatting import counted
 
-#: How many members of a group are named.
-EXAMPLES = 5
+#: Maximum number of example members listed in a group item.
+MAX_EXAMPLES = 5
 
-#: How many ended items are remembered for open watches: an hour of a busy fleet.
+#: Maximum number of ended items retained for resuming watches (about an hour's worth in a busy fleet).
 MAX_ENDED = 4096
 
-#: A group's heap is rebuilt when it has this many outdated entries, plus one for each member.
+#: A bucket's heap is rebuilt when its stale entries outnumber its members by more than this margin.
 STALE_ENTRIES = 64
 
-_AWAY_KINDS = (NODE_AUTONOMOUS, NODE_DISCONNECTED)
+_OFFLINE_KINDS = (NODE_AUTONOMOUS, NODE_DISCONNECTED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Item(Condition):
-    """One item of the queue. Two equal items have the same content."""
+class QueueItem(Condition):
+    """An attention item, which represents one condition or a group of conditions. Items compare by value."""
 
     id: str
     title: str = ""
-    #: For a group, the members with the oldest conditions. Empty: a single item.
+    #: The subjects of a group's oldest conditions. Empty if the item is not a group.
     examples: tuple[str, ...] = ()
 
     @property
     def is_group(self) -> bool:
-        """Returns whether this item stands for many conditions."""
+        """Whether this item represents a group of conditions."""
         return bool(self.examples)
 
 
 class _Member(NamedTuple):
-    """What is stored of a condition."""
+    """The compact form in which a condition is stored in a bucket."""
 
     severity: int
     since_ms: int
-    #: The full condition, while the members are shown as single items.
+    #: The full condition, or None if it has not been computed or was discarded when the bucket was grouped.
     condition: Condition | None
-    #: The source from which `Describe` computes the condition again. Empty if it cannot.
+    #: The source from which the full condition can be recomputed, or empty if that is not possible.
     source: str
-    #: As `Condition.relay`.
+    #: See `Condition.relay`.
     relay: str
 
 
@@ -72,16 +75,16 @@ class _Bucket:
         self.members: dict[str, _Member] = {}
         self.is_grouped = False
         self._severities = [0] * (max(Severity) + 1)
-        #: Heap of (since, subject), with outdated entries. None until it is needed.
+        #: Lazily built heap of (since_ms, subject). May contain stale entries.
         self._order: list[tuple[int, str]] | None = None
 
     def put(self, subject: str, member: _Member) -> None:
-        before = self.members.get(subject)
-        if before is not None:
-            self._severities[before.severity] -= 1
+        previous = self.members.get(subject)
+        if previous is not None:
+            self._severities[previous.severity] -= 1
         self.members[subject] = member
         self._severities[member.severity] += 1
-        if self._order is not None and (before is None or before.since_ms != member.since_ms):
+        if self._order is not None and (previous is None or previous.since_ms != member.since_ms):
             heapq.heappush(self._order, (member.since_ms, subject))
 
     def drop(self, subject: str) -> None:
@@ -91,11 +94,11 @@ class _Bucket:
 
     @property
     def severity(self) -> Severity:
-        """The highest severity."""
+        """The highest severity of any member."""
         return next(s for s in reversed(Severity) if self._severities[s])
 
     def group(self) -> None:
-        """Drops the full conditions to save memory. They are computed again when there are few members again."""
+        """Marks the bucket as grouped, and saves memory by discarding the conditions that can be recomputed."""
         if not self.is_grouped:
             for subject, member in self.members.items():
                 if member.source:
@@ -105,7 +108,7 @@ class _Bucket:
     def oldest(self, limit: int) -> list[tuple[int, str]]:
         """Returns the members with the oldest conditions, oldest first."""
         if self._order is None or len(self._order) > 2 * len(self.members) + STALE_ENTRIES:
-            self._order = [(member.since_ms, s) for s, member in self.members.items()]
+            self._order = [(member.since_ms, subject) for subject, member in self.members.items()]
             heapq.heapify(self._order)
         entries: list[tuple[int, str]] = []
         while self._order and len(entries) < limit:
@@ -118,30 +121,31 @@ class _Bucket:
         return entries
 
 
-#: Computes the conditions of a source again, for those whose texts were dropped, or never made.
-Describe = Callable[[str], Iterable[Condition]]
+#: A function that recomputes a source's full conditions, including their descriptions.
+DescribeSource = Callable[[str], Iterable[Condition]]
 
 
 class AttentionQueue:
-    """The items of one controller."""
+    """Stores a controller's active conditions and the attention items derived from them."""
 
-    def __init__(self, describe: Describe, group_threshold: int) -> None:
+    def __init__(self, describe: DescribeSource, group_threshold: int) -> None:
         self._describe = describe
         self._group_threshold = group_threshold
         self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
         self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
-        #: The conditions that name a relay, and their causes by domain and subject of that relay.
+        #: Conditions of nodes behind a relay, and an index of their causes by the relay's (domain, subject).
         self._relayed: dict[Cause, _Member] = {}
         self._behind: dict[tuple[str, str], set[Cause]] = {}
         self._item_ids: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
         self._dirty: dict[tuple[AttentionKind, str], None] = {}
-        self._items: dict[str, Item] = {}
+        self._items: dict[str, QueueItem] = {}
         self._revisions: dict[str, int] = {}
-        #: By id: the revision at which an item ended, and its domain.
+        #: Maps each ended item's ID to the revision at which it ended and its domain.
         self._ended: dict[str, tuple[int, str]] = {}
-        #: Increases with every change of an item.
+        #: Incremented whenever an item changes.
         self.revision = 0
-        #: Items that ended up to this revision may no longer be remembered.
+        #: Items that ended at or before this revision may have been evicted, so watches cannot resume from earlier
+        #: revisions.
         self.forgotten_revision = 0
 
     # Conditions.
@@ -157,7 +161,7 @@ class AttentionQueue:
                 self._drop(cause)
         for condition in conditions:
             bucket = self._bucket(condition.cause)
-            since_ms = _as_first_seen(condition.cause, condition.since_ms, bucket)
+            since_ms = _resolve_start_ms(condition.cause, condition.since_ms, bucket)
             if since_ms != condition.since_ms:
                 condition = replace(condition, since_ms=since_ms)
             own_source = source if condition.subject in (source, source.partition(":")[2]) else ""
@@ -176,13 +180,21 @@ class AttentionQueue:
     def put_member(
         self, source: str, cause: Cause, severity: int, since_ms: int, relay: str
     ) -> None:
-        """Replaces the conditions of a source by one without texts. These are computed if it becomes a single item."""
+        """Replaces a source's conditions with a single condition whose description is computed only if needed.
+
+        Args:
+            source: The source to evaluate if the condition becomes an individual item.
+            cause: The condition's kind, domain and subject.
+            severity: A `Severity` value.
+            since_ms: When the problem started, in milliseconds since the epoch.
+            relay: The node's relay as "nodes/{id}", or an empty string.
+        """
         for previous in self._causes_by_source.get(source, ()):
             if previous != cause:
                 self._drop(previous)
         self._causes_by_source[source] = (cause,)
         bucket = self._bucket(cause)
-        since_ms = _as_first_seen(cause, since_ms, bucket)
+        since_ms = _resolve_start_ms(cause, since_ms, bucket)
         self._add(cause, _Member(severity, since_ms, None, source, relay))
 
     def _add(self, cause: Cause, member: _Member) -> None:
@@ -194,8 +206,8 @@ class AttentionQueue:
             if self._touch_relay(cause.domain, member.relay):
                 return
         self._bucket(cause).put(cause.subject, member)
-        for behind in self._causes_behind(cause):
-            self._bucket(behind).drop(behind.subject)
+        for relayed_cause in self._causes_behind(cause):
+            self._bucket(relayed_cause).drop(relayed_cause.subject)
 
     def _drop(self, cause: Cause) -> None:
         self._bucket(cause).drop(cause.subject)
@@ -206,12 +218,12 @@ class AttentionQueue:
                 del self._behind[key]
             self._touch_relay(*key)
         elif (causes := self._causes_behind(cause)) and not self._touch_relay(*cause[1:]):
-            for behind in causes:
-                self._bucket(behind).put(behind.subject, self._relayed[behind])
+            for relayed_cause in causes:
+                self._bucket(relayed_cause).put(relayed_cause.subject, self._relayed[relayed_cause])
 
     def _touch_relay(self, domain: str, relay: str) -> bool:
-        """Returns whether a relay is away. If so, its item is refreshed."""
-        for kind in _AWAY_KINDS:
+        """Marks a relay's item for refresh if the relay is offline. Returns whether it is offline."""
+        for kind in _OFFLINE_KINDS:
             bucket = self._buckets.get((kind, domain))
             member = bucket.members.get(relay) if bucket is not None else None
             if member is not None and not member.relay:
@@ -220,19 +232,21 @@ class AttentionQueue:
         return False
 
     def _causes_behind(self, cause: Cause) -> Collection[Cause]:
-        """Returns the causes for which the item of a cause stands, too. Relays do not connect through relays."""
-        is_relay = cause.kind in _AWAY_KINDS and cause not in self._relayed
+        """Returns the causes of the nodes behind an offline relay, or nothing for other causes. Relays are never
+        nested.
+        """
+        is_relay = cause.kind in _OFFLINE_KINDS and cause not in self._relayed
         return self._behind.get(cause[1:], ()) if is_relay else ()
 
     def since_of(self, cause: Cause) -> int | None:
-        """Returns when a condition began, or None if it does not exist."""
+        """Returns when a condition started, or None if it does not exist."""
         bucket = self._buckets.get((cause.kind, cause.domain))
         member = bucket.members.get(cause.subject) if bucket is not None else None
         member = member or self._relayed.get(cause)
         return member.since_ms if member is not None else None
 
     def is_active(self, cause: Cause) -> bool:
-        """Returns whether a condition exists, as a single item or in a group. Also accepts the cause of a group."""
+        """Returns whether `cause` identifies an existing condition or group item."""
         return self.since_of(cause) is not None or item_id(cause) in self._items
 
     def has_any(self, kind: AttentionKind, domain: str) -> bool:
@@ -249,13 +263,13 @@ class AttentionQueue:
 
     @property
     def is_refreshed(self) -> bool:
-        """Whether the items show all conditions."""
+        """Whether the items reflect all current conditions."""
         return not self._dirty
 
     def refresh(self, max_described: float = math.inf) -> None:
-        """Brings the items up to date. The time grows with the number of changed kinds and domains.
+        """Rebuilds the items of every bucket that has changed.
 
-        Once `max_described` conditions have got their texts, single items stay as they are until a later call.
+        At most `max_described` descriptions are computed. After that, ungrouped buckets are left for a later call.
         """
         for bucket_key in list(self._dirty):
             bucket = self._buckets[bucket_key]
@@ -281,34 +295,42 @@ class AttentionQueue:
                 self._buckets.pop(bucket_key, None)
 
     def touch(self, id_: str) -> None:
-        """Marks an item as changed, for a change that is not stored here, such as an operator's mark."""
+        """Bumps an item's revision to notify watchers of a change, including an external change such as a new mark."""
         if id_ in self._items:
             self.revision += 1
             self._revisions[id_] = self.revision
             self._ended.pop(id_, None)
 
-    def get(self, id_: str) -> Item | None:
-        """Returns an item, or None if the id is unknown."""
+    def get(self, id_: str) -> QueueItem | None:
+        """Returns an item, or None if the ID is unknown."""
         return self._items.get(id_)
 
-    def count_among(self, item: Item, nodes: set[str]) -> int:
-        """Returns for how many of some nodes ("nodes/{id}") an item stands: itself, as a group, or as their relay."""
+    def count_among(self, item: QueueItem, nodes: set[str]) -> int:
+        """Counts the `nodes` ("nodes/{id}") that an item covers directly, as group members, or through their relay."""
         bucket = self._buckets.get((item.kind, item.domain)) if item.is_group else None
         subjects = {item.subject} if bucket is None else bucket.members.keys()
-        relays = [item.subject] if bucket is None else {r for _, r in self._behind if r in subjects}
-        behind = (c for r in relays for c in self._causes_behind(Cause(item.kind, item.domain, r)))
-        return len(subjects & nodes) + sum(cause.subject in nodes for cause in behind)
+        relays = (
+            [item.subject]
+            if bucket is None
+            else {relay for _, relay in self._behind if relay in subjects}
+        )
+        relayed_causes = (
+            relayed_cause
+            for relay in relays
+            for relayed_cause in self._causes_behind(Cause(item.kind, item.domain, relay))
+        )
+        return len(subjects & nodes) + sum(cause.subject in nodes for cause in relayed_causes)
 
     def revision_of(self, id_: str) -> int:
         """Returns the revision of an item's last change."""
         return self._revisions[id_]
 
-    def items(self) -> Iterator[Item]:
+    def items(self) -> Iterator[QueueItem]:
         """Yields all items, in no particular order."""
         return iter(list(self._items.values()))
 
     def ended_after(self, revision: int) -> dict[str, str]:
-        """Returns the domains of the items that ended after a revision, by id."""
+        """Returns a map from item ID to domain for the items that ended after `revision`."""
         return {
             id_: domain for id_, (ended_at, domain) in self._ended.items() if ended_at > revision
         }
@@ -335,81 +357,100 @@ class AttentionQueue:
         members = self._buckets[bucket_key].members
         return len(members) > self._group_threshold and bool(bucket_key[0].group)
 
-    def _items_of(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[Item]:
+    def _items_of(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[QueueItem]:
         bucket = self._buckets[bucket_key]
         if self._is_group(bucket_key):
             bucket.group()
-            behind = [
+            relayed_severities = [
                 severity
                 for domain, relay in self._behind
                 if domain == bucket_key[1] and relay in bucket.members
                 for severity in self._severities_behind(Cause(*bucket_key, relay))
             ]
-            yield _group(bucket_key, bucket, behind)
+            yield _build_group_item(bucket_key, bucket, relayed_severities)
             return
         for member in bucket.members.values():
             if member.condition is not None:
-                yield _single(member.condition, self._severities_behind(member.condition.cause))
+                yield _build_single_item(
+                    member.condition, self._severities_behind(member.condition.cause)
+                )
 
     def _severities_behind(self, cause: Cause) -> list[int]:
-        return [self._relayed[behind].severity for behind in self._causes_behind(cause)]
+        return [
+            self._relayed[relayed_cause].severity for relayed_cause in self._causes_behind(cause)
+        ]
 
     def _describe_members(self, bucket_key: tuple[AttentionKind, str], limit: float) -> int:
-        """Gives at most `limit` members their texts. Returns how many had none."""
+        """Computes up to `limit` missing descriptions in a bucket. Returns how many were missing beforehand."""
         members = self._buckets[bucket_key].members
-        lacking = [(s, member) for s, member in members.items() if member.condition is None]
-        for number, (subject, member) in enumerate(lacking):
-            if number >= limit:
+        undescribed = [
+            (name, member) for name, member in members.items() if member.condition is None
+        ]
+        for index, (subject, member) in enumerate(undescribed):
+            if index >= limit:
                 break
             cause = Cause(*bucket_key, subject)
-            condition = next((c for c in self._describe(member.source) if c.cause == cause), None)
-            if condition is None:  # It has ended meanwhile.
+            condition = next(
+                (
+                    candidate
+                    for candidate in self._describe(member.source)
+                    if candidate.cause == cause
+                ),
+                None,
+            )
+            if condition is None:  # The condition has ended in the meantime.
                 self._drop(cause)
             else:
                 condition = replace(condition, since_ms=member.since_ms)
                 members[subject] = member._replace(condition=condition)
-        return len(lacking)
+        return len(undescribed)
 
 
-def _as_first_seen(cause: Cause, since_ms: int, bucket: _Bucket) -> int:
-    """Returns since when a condition exists. If no fact dates it, that is when it was first seen."""
+def _resolve_start_ms(cause: Cause, since_ms: int, bucket: _Bucket) -> int:
+    """Returns a condition's start time. Kinds without a recorded start time keep the time they were first seen."""
     member = None if cause.kind.dated else bucket.members.get(cause.subject)
     return since_ms if member is None else min(member.since_ms, since_ms)
 
 
-def _single(condition: Condition, behind: Sequence[int]) -> Item:
-    """`behind` has the severities of the nodes that are away behind the subject."""
-    if behind:
+def _build_single_item(condition: Condition, relayed_severities: Sequence[int]) -> QueueItem:
+    """Builds the item for one condition. For a relay, `relayed_severities` lists the severities of its offline nodes."""
+    if relayed_severities:
         relay = condition.subject.partition("/")[2]
         condition = replace(
             condition,
-            message=f"{condition.message}; {counted(len(behind), 'node')} behind this relay cannot be reached",
+            message=f"{condition.message}; {counted(len(relayed_severities), 'node')} behind this relay cannot be reached",
             next_step=f"souverixctl get nodes --domain {condition.domain} --filter relay={relay}",
-            nodes=condition.nodes + len(behind),
-            severity=Severity(max(condition.severity, *behind)),
+            nodes=condition.nodes + len(relayed_severities),
+            severity=Severity(max(condition.severity, *relayed_severities)),
         )
-    content = {each.name: getattr(condition, each.name) for each in fields(Condition)}
-    about = condition.about or condition.subject.partition("/")[2].partition("/")[0]
-    title = condition.kind.title.format(id=about, domain=condition.domain)
-    return Item(**content, id=item_id(condition.cause), title=title)
+    content = {field.name: getattr(condition, field.name) for field in fields(Condition)}
+    display_id = condition.about or condition.subject.partition("/")[2].partition("/")[0]
+    title = condition.kind.title.format(id=display_id, domain=condition.domain)
+    return QueueItem(**content, id=item_id(condition.cause), title=title)
 
 
-def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket, behind: Sequence[int]) -> Item:
+def _build_group_item(
+    bucket_key: tuple[AttentionKind, str], bucket: _Bucket, relayed_severities: Sequence[int]
+) -> QueueItem:
     kind, domain = bucket_key
     cause = Cause(kind, domain, f"domains/{domain}")
-    oldest = bucket.oldest(EXAMPLES)
+    oldest = bucket.oldest(MAX_EXAMPLES)
     since_ms = oldest[0][0]
     count = len(bucket.members)
     since = datetime.fromtimestamp(since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    more = f"; {counted(len(behind), 'more node')} behind them cannot be reached" if behind else ""
+    relay_note = (
+        f"; {counted(len(relayed_severities), 'more node')} behind them cannot be reached"
+        if relayed_severities
+        else ""
+    )
     title = kind.group.format(count=count, domain=domain)
-    return Item(
+    return QueueItem(
         *cause,
-        Severity(max([bucket.severity, *behind])),
+        Severity(max([bucket.severity, *relayed_severities])),
         since_ms,
-        f"{title}, the first since {since}{more}",
+        f"{title}, starting at {since}{relay_note}",
         f"souverixctl {kind.group_step.format(domain=domain)}",
-        nodes=count + len(behind),
+        nodes=count + len(relayed_severities),
         id=item_id(cause),
         title=title,
         examples=tuple(subject for _, subject in oldest),

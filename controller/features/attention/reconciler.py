@@ -1,8 +1,7 @@
-"""Removes marks from attention items whose cause has ended, so that they do not apply when the same cause occurs again.
+"""Withdraws the marks of resolved attention items, so that an old mark cannot hide a recurrence of the problem.
 
-This is done by the domain's master-of-record, and only for causes that follow from facts. What another controller sees
-of its links is not known here. A mark on such an item names the time of the occurrence, so it cannot apply to a later
-one.
+The domain's master-of-record does this, and only for kinds derived from the event log, because it cannot see the local
+observations of other controllers.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from functools import partial
 from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.marks import ACTIVE_STATES, withdrawal
+from controller.features.attention.marks import ACTIVE_STATES, build_withdrawal
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import ATTENTION_MARK
@@ -21,19 +20,19 @@ from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.v1 import attention_pb2
 
-#: Seconds between two checks of a mark. If a cause ends and returns within this time, it counts as one occurrence.
+#: Interval between checks of a mark, in seconds. A problem that recurs within this time is treated as one occurrence.
 RECHECK_S = 2.0
 
 
 class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
-    """Ends marks in the domains of which this controller is master-of-record."""
+    """Withdraws obsolete marks in the domains for which this controller is the master-of-record."""
 
     def __init__(self, replica: Replica, feed: AttentionFeed) -> None:
         super().__init__(replica)
         self._feed = feed
 
     def begin(self) -> None:
-        """Adds all marks."""
+        """Queues all existing marks."""
         marks = self.state.subjects_everywhere("attention")
         self.queue.scan(lambda: (Key(*mark, ATTENTION_MARK) for mark in marks))
 
@@ -48,7 +47,7 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         kind = KINDS.get(mark.kind)
         if mark.state not in ACTIVE_STATES or kind is None or not kind.from_log:
             return None
-        # A kind that is switched off here may still create items at another controller.
+        # A kind that is disabled on this controller may still be enabled on another controller.
         if not self._feed.is_enabled(kind):
             return None
         is_active = self._feed.queue.is_active(Cause(kind, key.domain, mark.subject))
@@ -59,4 +58,4 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
     def _end(self, proposal: Proposal, key: Key[attention_pb2.AttentionMark]) -> None:
         mark = key.require(proposal)
         if mark.state in ACTIVE_STATES:
-            proposal.write(*key, withdrawal(mark), principal=self.principal)
+            proposal.write(*key, build_withdrawal(mark), principal=self.principal)

@@ -32,12 +32,12 @@ class Score(NamedTuple):
         return math.prod(self)
 
 
-def weight_of(weights: AttentionWeights, kind: AttentionKind) -> float:
-    """Returns the configured weight of a kind, or else its default. A kind with weight 0 produces no items."""
+def kind_weight(weights: AttentionWeights, kind: AttentionKind) -> float:
+    """Returns a kind's configured or default weight. A weight of 0 disables the kind."""
     return weights.kinds.get(kind.name, kind.weight)
 
 
-def score_of(
+def compute_score(
     weights: AttentionWeights,
     kind: AttentionKind,
     severity: Severity,
@@ -46,15 +46,25 @@ def score_of(
     extent: float,
     path: Sequence[str],
 ) -> Score:
-    """Returns the score of an item. `path` lists the domains from the root to the item's own."""
-    of_domain = 1.0
+    """Computes the factors of an item's score.
+
+    Args:
+        weights: The configured weights.
+        kind: The item's kind.
+        severity: The item's severity.
+        age_s: Seconds since the problem started.
+        nodes: The number of affected nodes.
+        extent: The factor by which a threshold is exceeded.
+        path: The domains from the root to the item's domain. The most specific configured weight applies.
+    """
+    domain_weight = 1.0
     for domain in path:
-        of_domain = weights.domains.get(domain, of_domain)
+        domain_weight = weights.domains.get(domain, domain_weight)
     return Score(
-        weight_of(weights, kind),
+        kind_weight(weights, kind),
         weights.severities[severity],
         min(weights.age_cap, 1.0 + max(0.0, age_s) / weights.age_doubles_after_s),
         1.0 + math.log10(max(1, nodes)),
         1.0 + math.log10(max(1.0, extent)),
-        of_domain,
+        domain_weight,
     )

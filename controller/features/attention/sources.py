@@ -1,7 +1,7 @@
-"""Runs the checks of `checks/`: finds the sources that a commit touches, and evaluates them.
+"""Determines which checks in `checks/` are affected by a commit, and evaluates them.
 
-A source is what one evaluation covers: the name of a check and its target, such as "check_drift:nodes/{id}" or
-"StalledRollouts/domains/{domain}/jobs/{id}". "nodes/{id}" stands for all checks of that node.
+A source is the unit of evaluation. It combines a check's name with its target, as in "check_drift:nodes/{id}" or
+"BlockedRolloutTracker/domains/{domain}/jobs/{id}". The source "nodes/{id}" runs all checks for that node.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from controller.features.attention.catalogue import declared
+from controller.features.attention.catalogue import find_declarations
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.fact_check import (
     CheckContext,
@@ -17,7 +17,7 @@ from controller.features.attention.fact_check import (
     SubjectCheck,
     Tracker,
 )
-from controller.features.attention.node_check import CheckedNode, History, NodeCheck
+from controller.features.attention.node_check import CheckedNode, HistoryReader, NodeCheck
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.facts import Facts, committed_state, get_authority_table
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -27,33 +27,37 @@ from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 
-NODE_CHECKS: Final = declared(NodeCheck)
-_SUBJECT_CHECKS: Final = {check.evaluate.__name__: check for check in declared(SubjectCheck)}
-_DOMAIN_CHECKS: Final = {check.evaluate.__name__: check for check in declared(DomainCheck)}
-_TRACKERS: Final = [each for each in declared(type) if Tracker in each.__bases__]
+NODE_CHECKS: Final = find_declarations(NodeCheck)
+_SUBJECT_CHECKS: Final = {
+    check.evaluate.__name__: check for check in find_declarations(SubjectCheck)
+}
+_DOMAIN_CHECKS: Final = {check.evaluate.__name__: check for check in find_declarations(DomainCheck)}
+_TRACKERS: Final = [cls for cls in find_declarations(type) if Tracker in cls.__bases__]
 
-#: The checks of nodes, by the first part of a source.
-_NODE_CHECKS_OF: Final = {
+#: Node checks, indexed by the first path segment of a source.
+_NODE_CHECKS_BY_PREFIX: Final = {
     "nodes": NODE_CHECKS,
     **{f"{check.source_prefix}nodes": [check] for check in NODE_CHECKS},
 }
 
 
-class FactSources:
-    """The sources in the facts of one log, present or past. Call `begin` before each slice of work, with the time."""
+class SourceEvaluator:
+    """Lists and evaluates the sources in current or historical state. Call `begin` before each time slice."""
 
     def __init__(
-        self, facts: Facts, history: History, limits: AttentionLimits, own_domain: str
+        self, facts: Facts, history: HistoryReader, limits: AttentionLimits, own_domain: str
     ) -> None:
         self._context = CheckContext(facts, limits, own_domain, 0)
         self._history = history
-        self._trackers: dict[str, Tracker] = {each.__name__: each(facts) for each in _TRACKERS}
+        self._trackers: dict[str, Tracker] = {cls.__name__: cls(facts) for cls in _TRACKERS}
         self.begin(0)
 
     def begin(self, now_ms: int) -> None:
-        """Begins a slice of work, in which nothing is written. Policies are cached until the next one."""
+        """Starts a time slice at `now_ms`. Policies are cached until the next slice, so the state must not change
+        during it.
+        """
         self._context = context = self._context._replace(now_ms=now_ms)
-        # A scan, so that reading a node does not put it into the cache.
+        # Use a scan so that checking nodes does not pollute the state cache.
         facts = (
             StateScan(context.facts)
             if isinstance(context.facts, FederationState)
@@ -65,11 +69,11 @@ class FactSources:
 
     @property
     def context(self) -> CheckContext:
-        """What checks see in this slice."""
+        """The check context for the current time slice."""
         return self._context
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
-        """Yields the sources that a commit touched, except nodes. Runs with every commit, so it reads no values."""
+        """Yields the non-node sources affected by a commit. Called for every commit, so it must not decode values."""
         for domain, subject, aspect in applied.except_nodes():
             collection = subject.partition("/")[0]
             for name, subject_check in _SUBJECT_CHECKS.items():
@@ -83,7 +87,7 @@ class FactSources:
                 yield f"{name}/{source}"
 
     def everything(self) -> Iterator[str]:
-        """Yields all sources except nodes and those of `of_authority`."""
+        """Yields the sources of all trackers and subject checks."""
         for name, tracker in self._trackers.items():
             yield from (f"{name}/{source}" for source in tracker.everything())
         state = committed_state(self._context.facts)
@@ -93,14 +97,14 @@ class FactSources:
                     yield f"{name}/{domain}/{subject}"
 
     def of_authority(self) -> Iterator[str]:
-        """Yields the sources that depend on the domain tree and the authority in it."""
+        """Yields the sources of all domain checks, which must rerun when the domain tree or authority changes."""
         return (f"{name}/{domain}" for domain in self._domains() for name in _DOMAIN_CHECKS)
 
     def evaluate(self, source: str) -> tuple[str, CheckResult]:
-        """Evaluates a source. Also returns the source whose conditions the result replaces, usually the same."""
+        """Evaluates a source. Returns the source that owns the conditions (usually `source` itself) and the result."""
         name, _, target = source.partition("/")
-        if name in _NODE_CHECKS_OF:
-            return source, self._check_node(f"nodes/{target}", _NODE_CHECKS_OF[name])
+        if name in _NODE_CHECKS_BY_PREFIX:
+            return source, self._check_node(f"nodes/{target}", _NODE_CHECKS_BY_PREFIX[name])
         if name in _DOMAIN_CHECKS:
             return source, _DOMAIN_CHECKS[name].evaluate(self._context, target)
         if name in _SUBJECT_CHECKS:

@@ -13,7 +13,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from controller.config.sections import ConfigError
-from controller.features.access.trust_anchors import publish_missing
+from controller.features.access.trust_anchors import publish_root_ca_if_missing
 from controller.fleet.audit.entries import write_audit
 from controller.pki.root_of_trust import is_genesis_waiting
 from controller.replica.journal import Journal
@@ -58,7 +58,7 @@ async def _write_missing(replica: Replica, journal: Journal) -> None:
         await journal.submit(
             partial(_audit_not_enforced, own=config.controller.domain, principal=principal)
         )
-    await publish_missing(replica, journal)
+    await publish_root_ca_if_missing(replica, journal)
 
 
 def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:

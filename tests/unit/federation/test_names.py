@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from controller.features.attention.checks.names import check_clash
+from controller.features.attention.checks.names import check_collision
 from controller.features.rollouts.rollout import rollout_of
 from controller.features.rollouts.run import surroundings_of
 from controller.fleet.facts import Home, find_node_home
@@ -169,7 +169,7 @@ def test_an_id_that_both_ends_of_a_link_have_given_is_declined_in_both_direction
         assert versions(end, "staging") == {f"of {end.name}"}
         assert len(end.state.siblings(Key("staging", "nodes/n1", NODE_SPEC))) == 1
         own = end.identity.domain
-        assert check_clash(end.state, own, "b", "domains/staging").conditions
+        assert check_collision(end.state, own, "b", "domains/staging").conditions
 
 
 def test_reports_of_a_new_domain_do_not_overtake_a_declaration_that_a_limit_holds_back(

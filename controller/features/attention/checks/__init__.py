@@ -1,1 +1,1 @@
-"""Kinds of items that follow from the facts in the log, each beside its check. No I/O."""
+"""Attention kinds that are derived from the event log, and the checks that detect them. Checks perform no I/O."""

@@ -1,4 +1,4 @@
-"""Nodes whose battery is low."""
+"""Detects nodes with a low battery."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.node_check import (
     IN_SERVICE,
     CheckedNode,
-    Members,
+    GroupMembers,
     node_check,
 )
 from controller.fleet.twin.measurements import NodeChange
 from souverix.v1 import attention_pb2
 
-#: Agents report in steps of 5 points, so the item appears while at least 10 % are left.
+#: Low-battery threshold. Agents report in 5% steps, so the item appears while at least 10% remains.
 LOW_PCT = 15
 
 NODE_BATTERY_LOW = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_BATTERY_LOW,
     weight=8,
     title="{id} has a low battery",
-    group="{count} nodes of {domain} have a low battery",
+    group="{count} nodes in {domain} have a low battery",
     group_step=f"get nodes --domain {{domain}} --filter 'battery < {LOW_PCT}' -o wide",
     dated=False,
 )
@@ -30,12 +30,12 @@ NODE_BATTERY_LOW = AttentionKind(
 @node_check(
     stages=IN_SERVICE,
     candidates=lambda fleet: fleet.column("battery_pct") < LOW_PCT,
-    members=lambda fleet: [Members(NODE_BATTERY_LOW, True, fleet.now_ms)],
+    members=lambda fleet: [GroupMembers(NODE_BATTERY_LOW, True, fleet.now_ms)],
     ignores=NodeChange.POLICIES,
 )
 def check_battery(node: CheckedNode) -> Iterator[Condition]:
-    """Finds a low charge in the last report."""
+    """Checks the battery level in the node's latest report."""
     runtime = node.report.runtime
     if runtime.HasField("battery_pct") and runtime.battery_pct < LOW_PCT:
-        message = f"its battery has {runtime.battery_pct} %"
+        message = f"battery level is {runtime.battery_pct}%"
         yield node.condition(NODE_BATTERY_LOW, node.now_ms, message)

@@ -1,4 +1,4 @@
-"""Commands that ended badly at some nodes."""
+"""Detects commands that did not succeed on one or more nodes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ COMMAND_UNSUCCESSFUL = AttentionKind(
     group_step="get commands",
 )
 
-#: Severity by final state. An unknown outcome is the worst, because nobody knows what the node did.
+#: Severity by final delivery state. INDETERMINATE is the most severe, because the node may or may not have run the
+#: command.
 SEVERITIES: Final = {
     command_pb2.DELIVERY_STATE_INDETERMINATE: Severity.HIGH,
     command_pb2.DELIVERY_STATE_FAILED: Severity.MEDIUM,
@@ -42,13 +43,13 @@ SEVERITIES: Final = {
     command_pb2.DELIVERY_STATE_REJECTED: Severity.LOW,
 }
 
-#: How many nodes a message names.
-NAMED_NODES = 3
+#: Maximum number of nodes listed in a message.
+MAX_LISTED_NODES = 3
 
 
 @dataclass(slots=True)
-class _Failures:
-    """The nodes at which a command ended badly, with the final state. No answer causes a pass over all."""
+class _FailedDeliveries:
+    """The nodes on which a command was unsuccessful. Updated incrementally to avoid a scan for every result."""
 
     first_ms: int
     last_ms: int
@@ -68,12 +69,12 @@ class _Failures:
             del self.sorted_nodes[bisect_left(self.sorted_nodes, node)]
 
 
-class CommandFailures(Tracker):
-    """Sums up deliveries, "{domain}/commands/{id}/{node}", by their command, "{domain}/commands/{id}"."""
+class CommandFailureTracker(Tracker):
+    """Aggregates deliveries ("{domain}/commands/{id}/{node}") by command ("{domain}/commands/{id}")."""
 
     def __init__(self, facts: Facts) -> None:
         super().__init__(facts)
-        self._failures: dict[str, _Failures] = {}
+        self._failures: dict[str, _FailedDeliveries] = {}
 
     def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
@@ -87,7 +88,7 @@ class CommandFailures(Tracker):
                     yield f"{domain}/{subject}"
 
     def owner_of(self, source: str) -> str:
-        """Returns the command."""
+        """Returns the command that a delivery belongs to."""
         return "/".join(source.split("/")[:3])
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
@@ -104,7 +105,7 @@ class CommandFailures(Tracker):
             return CheckResult()
         counts = +failures.counts
         states = ", ".join(
-            f"{enum_name(command_pb2.DeliveryState.DESCRIPTOR, state)} at {counts[state]}"
+            f"{counts[state]} {enum_name(command_pb2.DeliveryState.DESCRIPTOR, state)}"
             for state in sorted(counts, key=lambda state: (-SEVERITIES[state], state))
         )
         domain, _, command_id = command.split("/")
@@ -114,7 +115,7 @@ class CommandFailures(Tracker):
             f"commands/{command_id}",
             max(SEVERITIES[state] for state in counts),
             failures.first_ms,
-            f"{states} of its nodes: {summarize_names(failures.sorted_nodes, NAMED_NODES)}",
+            f"{states}; affected nodes: {summarize_names(failures.sorted_nodes, MAX_LISTED_NODES)}",
             f"souverixctl describe command {command_id}",
             nodes=len(failures.nodes),
         )
@@ -128,7 +129,7 @@ class CommandFailures(Tracker):
         node, delivery = source.removeprefix(f"{command}/"), write.body()
         if delivery.state in SEVERITIES:
             ended_ms = optional_ms(delivery, "update_time") or hlc_to_ms(write.stamp)
-            failures = self._failures.setdefault(command, _Failures(ended_ms, ended_ms))
+            failures = self._failures.setdefault(command, _FailedDeliveries(ended_ms, ended_ms))
             failures.add(node, delivery.state)
             failures.first_ms = min(failures.first_ms, ended_ms)
             failures.last_ms = max(failures.last_ms, ended_ms)

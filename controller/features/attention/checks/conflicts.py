@@ -1,4 +1,4 @@
-"""Concurrent values, and controllers that disagree about authority."""
+"""Detects open conflicts, disagreements about the master-of-record, and stuck authority transfers."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ CONFLICT_OPEN = AttentionKind(
 AUTHORITY_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_AUTHORITY_MISMATCH,
     weight=30,
-    title="Controllers have disagreed on who decides in {domain}",
+    title="Controllers disagreed on the master-of-record for {domain}",
     group="{count} authority mismatches exist in {domain}",
     group_step="describe domain {domain}",
 )
 
-#: Severity of a conflict by aspect. These aspects decide more than one value: where a node lives, or what governs many
-#: nodes. Conflicts in all others are of low severity.
+#: Conflict severity by aspect. These aspects have a wide impact, such as a node's placement or the state of many nodes.
+#: Conflicts in other aspects have low severity.
 CONFLICT_SEVERITIES: Final = {
     PLACEMENT: Severity.HIGH,
     EXISTENCE: Severity.HIGH,
@@ -60,7 +60,9 @@ CONFLICT_SEVERITIES: Final = {
 
 
 def check_conflict(facts: Facts, key: Key) -> CheckResult:
-    """Finds the conflict of a key. Only recorded conflicts count: others have no id to refer to yet."""
+    """Checks a key for an open conflict. Conflicts that are not recorded yet are skipped, because users cannot look
+    them up.
+    """
     conflicts = get_conflict_ledger(facts)
     conflict_id = conflicts.open_keys.get(key)
     recorded = conflicts.recorded.get(conflict_id) if conflict_id is not None else None
@@ -68,39 +70,56 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
         return CheckResult()
     writes = facts.siblings(key)
     kind, severity = CONFLICT_OPEN, CONFLICT_SEVERITIES.get(key.aspect, Severity.LOW)
-    step = f"souverixctl describe conflict {conflict_id}"
+    next_step = f"souverixctl describe conflict {conflict_id}"
     if key.aspect == EXISTENCE:
-        # The value "exists" may come from the controller that noticed the change, so its writer is not named.
-        deleted_at = _writers(write for write in writes if not write.body_as(EXISTENCE).exists)
-        deleted = f"deleted at {deleted_at}, and " if deleted_at else ""
-        outcome = "it exists" if exists(facts, key.domain, key.subject) else "it is deleted"
-        message = f"{key.subject} was {deleted}changed or created concurrently; {outcome}"
+        # Omit the writer of the "exists" value, which may only be the controller that detected the concurrent change.
+        deleted_by = _format_writers(
+            write for write in writes if not write.body_as(EXISTENCE).exists
+        )
+        deletion_clause = f"deleted by {deleted_by} and " if deleted_by else ""
+        outcome = (
+            "it still exists" if exists(facts, key.domain, key.subject) else "it is now deleted"
+        )
+        message = f"{key.subject} was concurrently {deletion_clause}modified or created; {outcome}"
     elif key.aspect == AUTHORITY:
         kind, severity = AUTHORITY_MISMATCH, Severity.CRITICAL
-        masters = " and ".join(
+        claimants = " and ".join(
             sorted({write.body_as(AUTHORITY).master_of_record for write in writes})
         )
         winner = facts.winner(key)
-        master = winner.body_as(AUTHORITY).master_of_record if winner is not None else ""
-        message = f"{masters} were each declared master-of-record; {master} rules"
-        step = f"souverixctl describe domain {key.domain}"
+        master_of_record = winner.body_as(AUTHORITY).master_of_record if winner is not None else ""
+        message = (
+            f"{claimants} were each declared master-of-record; {master_of_record} takes precedence"
+        )
+        next_step = f"souverixctl describe domain {key.domain}"
     else:
-        message = f"{_writers(writes)} wrote {key.aspect} of {key.subject} concurrently; one value is in force"
+        message = (
+            f"{_format_writers(writes)} concurrently changed the {key.aspect} of {key.subject}; only one value "
+            "is in effect"
+        )
     since_ms, subject = hlc_to_ms(recorded[1].stamp), f"conflicts/{conflict_id}"
     nodes = int(key.subject.startswith("nodes/"))
-    about = key.subject.rpartition("/")[2]
+    display_id = key.subject.rpartition("/")[2]
     condition = Condition(
-        kind, key.domain, subject, severity, since_ms, message, step, nodes=nodes, about=about
+        kind,
+        key.domain,
+        subject,
+        severity,
+        since_ms,
+        message,
+        next_step,
+        nodes=nodes,
+        about=display_id,
     )
     return CheckResult((condition,))
 
 
-def _writers(writes: Iterable[Write]) -> str:
+def _format_writers(writes: Iterable[Write]) -> str:
     return " and ".join(sorted({write.origin.controller for write in writes}))
 
 
-class OpenConflicts(Tracker):
-    """Its sources are keys, with NUL between their parts."""
+class ConflictTracker(Tracker):
+    """Tracks open conflicts. A source is a key's domain, subject and aspect, separated by NUL characters."""
 
     def __init__(self, facts: Facts) -> None:
         super().__init__(facts)
@@ -133,22 +152,25 @@ class OpenConflicts(Tracker):
         return check_conflict(self.facts, key)
 
 
-#: Masters whose late writes are tracked. The audit log has all of them.
+#: Maximum number of former masters-of-record whose late writes are tracked. The audit log records all late writes.
 MAX_LATE_WRITERS = 1024
 
-#: This text is in every audit entry about a late write of a superseded master.
+#: Matches serialized audit entries about late writes, so that other entries need not be parsed.
 _SUPERSEDED = SUPERSEDED_WRITE.encode()
 
 
 def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckResult:
-    """Checks an audit entry in `domain` for a superseded master that went on writing. Only time ends the item."""
+    """Checks whether an audit entry in `domain` reports a write by a superseded master-of-record.
+
+    The resulting item expires after a fixed time.
+    """
     record: audit_pb2.AuditRecord = write.body()
     since_ms = hlc_to_ms(write.stamp)
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     controller = record.details["controller"]
     if record.action != SUPERSEDED_WRITE or not controller or context.now_ms >= end_ms:
         return CheckResult()
-    if context.now_ms < since_ms:  # The clock of its writer is ahead, or this is about a past time.
+    if context.now_ms < since_ms:  # The writer's clock is ahead, or this is a point-in-time query.
         return CheckResult(requeue_at_ms=since_ms)
     domain = record.details["domain"] or domain
     condition = Condition(
@@ -157,14 +179,15 @@ def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckR
         f"controllers/{controller}",
         Severity.MEDIUM,
         since_ms,
-        f"{controller} wrote as master-of-record after its term had ended, last {record.details['last']}",
+        f"{controller} wrote as master-of-record after its authority term had ended (latest write: "
+        f"{record.details['last']})",
         f"souverixctl describe domain {domain}",
     )
     return CheckResult((condition,), end_ms)
 
 
-class LateWrites(Tracker):
-    """Its sources are superseded masters, "{domain}/{controller}". It remembers the last audit entry about each."""
+class LateWriteTracker(Tracker):
+    """Tracks the latest late-write audit entry per former master-of-record. A source is "{domain}/{controller}"."""
 
     def __init__(self, facts: Facts) -> None:
         super().__init__(facts)
@@ -201,15 +224,15 @@ class LateWrites(Tracker):
 AUTHORITY_TRANSFER_PENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_AUTHORITY_TRANSFER_PENDING,
     weight=8,
-    title="The hand-over of {domain} is not complete",
-    group="{count} transfers of authority are pending in {domain}",
+    title="Authority transfer for {domain} is still pending",
+    group="{count} authority transfers are pending in {domain}",
     group_step="federation topology",
 )
 
 
 @domain_check()
 def check_transfer(context: CheckContext, domain: str) -> CheckResult:
-    """Finds a planned transfer of a domain's authority that is stuck."""
+    """Checks whether a domain's planned authority transfer has been pending for too long."""
     record = get_authority_table(context.facts).records.get(domain)
     key = Key(domain, f"domains/{domain}", AUTHORITY)
     write = context.facts.winner(key)
@@ -225,7 +248,8 @@ def check_transfer(context: CheckContext, domain: str) -> CheckResult:
         key.subject,
         Severity.MEDIUM,
         since_ms,
-        f"{record.master_of_record} has not handed over to {record.next_master}; meanwhile nobody writes",
+        f"{record.master_of_record} has not transferred authority to {record.next_master}; writes are "
+        "blocked until it does",
         f"souverixctl federation transfer-authority {domain} --to {record.next_master} --force --reason TEXT",
     )
     return CheckResult((condition,))

@@ -1,4 +1,4 @@
-"""Nodes that are away, slow to return, or on a flapping link."""
+"""Detects nodes that are offline, stuck reconnecting, or on a flapping link."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from controller.features.attention.node_check import (
     IN_SERVICE,
     MEASUREMENTS_AND_POLICIES,
     CheckedNode,
-    Fleet,
-    Members,
+    GroupMembers,
+    NodeBatch,
     node_check,
 )
 from controller.fleet.attention.rules import Severity
@@ -22,14 +22,14 @@ from federation.events.aspects import LINK_STATE
 from souverix.formatting import format_exact_duration
 from souverix.v1 import attention_pb2
 
-#: How many changes of connectivity are read. More would make no difference in any window.
-RECENT_CHANGES = 32
+#: Maximum number of recent connectivity changes examined for flapping.
+MAX_RECENT_CHANGES = 32
 
 NODE_AUTONOMOUS = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_AUTONOMOUS,
     weight=5,
-    title="{id} is cut off and runs autonomously",
-    group="{count} nodes of {domain} are cut off and run autonomously",
+    title="{id} is offline and running autonomously",
+    group="{count} nodes in {domain} are offline and running autonomously",
     group_step="get nodes --domain {domain} --filter mode=AUTONOMOUS",
     needs_link=True,
 )
@@ -37,7 +37,7 @@ NODE_DISCONNECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED,
     weight=10,
     title="{id} is disconnected",
-    group="{count} nodes of {domain} are disconnected",
+    group="{count} nodes in {domain} are disconnected",
     group_step="get nodes --domain {domain} --filter mode=DISCONNECTED",
     needs_link=True,
 )
@@ -45,26 +45,28 @@ NODE_RECONNECT_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_RECONNECT_STUCK,
     weight=10,
     title="{id} is stuck reconnecting",
-    group="{count} nodes of {domain} are stuck reconnecting",
+    group="{count} nodes in {domain} are stuck reconnecting",
     needs_link=True,
     by_timeout=True,
 )
 
 
-def _members_by_mode(fleet: Fleet) -> Iterator[Members]:
+def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
     since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.return_stuck_after_s
-    yield Members(
+    yield GroupMembers(
         NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms, names_relay=True
     )
-    yield Members(
+    yield GroupMembers(
         NODE_DISCONNECTED,
         fleet.any_of("mode", Mode.DISCONNECTED),
         since_ms,
         Severity.HIGH,
         names_relay=True,
     )
-    returning = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
-    yield Members(NODE_RECONNECT_STUCK, fleet.has_lasted(returning, since_ms, limit_s), since_ms)
+    is_reconnecting = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
+    yield GroupMembers(
+        NODE_RECONNECT_STUCK, fleet.has_lasted(is_reconnecting, since_ms, limit_s), since_ms
+    )
 
 
 @node_check(
@@ -76,26 +78,30 @@ def _members_by_mode(fleet: Fleet) -> Iterator[Members]:
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_mode(node: CheckedNode) -> Iterator[Condition]:
-    """Finds a node that is away, or takes too long to reconnect."""
+    """Checks whether a node is offline or is taking too long to reconnect."""
     link, since_ms = node.dated_value(LINK_STATE, "since")
     backlog, limit_s = link.backlog_messages, node.limits.return_stuck_after_s
-    waiting = f"; {backlog} report{'' if backlog == 1 else 's'} waited at it" if backlog else ""
+    backlog_note = (
+        f"; {backlog} report{'' if backlog == 1 else 's'} queued on the node" if backlog else ""
+    )
     reason = ", ".join(filter(None, (link.reason, link.evidence))) or "no reason was recorded"
     mode: int = link.mode
     relay = link.relay and f"nodes/{link.relay}"
     if mode == Mode.AUTONOMOUS:
-        message = f"cut off, running autonomously: {reason}{waiting}"
+        message = f"offline and running autonomously: {reason}{backlog_note}"
         yield replace(
-            node.condition(NODE_AUTONOMOUS, since_ms, message, _history_step(node)), relay=relay
+            node.condition(NODE_AUTONOMOUS, since_ms, message, _history_command(node)), relay=relay
         )
     elif mode == Mode.DISCONNECTED:
-        message = f"disconnected: {reason}{waiting}"
-        step = _history_step(node)
+        message = f"disconnected: {reason}{backlog_note}"
+        step = _history_command(node)
         yield replace(
             node.condition(NODE_DISCONNECTED, since_ms, message, step, Severity.HIGH), relay=relay
         )
     elif mode in (Mode.RETURNING, Mode.REPLAYING) and node.has_lasted(since_ms, limit_s):
-        message = f"{Mode(mode).name} for longer than {format_exact_duration(limit_s)}{waiting}"
+        message = (
+            f"{Mode(mode).name} for longer than {format_exact_duration(limit_s)}{backlog_note}"
+        )
         yield node.condition(NODE_RECONNECT_STUCK, since_ms, message, extent=float(max(1, backlog)))
 
 
@@ -103,7 +109,7 @@ NODE_FLAPPING = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_FLAPPING,
     weight=8,
     title="{id} has a flapping link",
-    group="{count} nodes of {domain} have flapping links",
+    group="{count} nodes in {domain} have flapping links",
     dated=False,
     needs_link=True,
 )
@@ -117,24 +123,27 @@ NODE_FLAPPING = AttentionKind(
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_flapping(node: CheckedNode) -> Iterator[Condition]:
-    """Finds a link that has changed too often. The history may be on disk, so it is read only after a recent change."""
-    flaps, window_s = node.limits.flaps, node.limits.flap_window_s
+    """Checks whether a node's connectivity has changed too often.
+
+    The history may have to be loaded from disk, so it is read only if the latest change is recent.
+    """
+    flap_threshold, window_s = node.limits.flaps, node.limits.flap_window_s
     window_ms = int(window_s * 1000)
     _, since_ms = node.dated_value(LINK_STATE, "since")
     if since_ms <= node.now_ms - window_ms:
         return
-    changes = node.history(node.subject, LINK_STATE)[-RECENT_CHANGES:]
+    changes = node.history(node.subject, LINK_STATE)[-MAX_RECENT_CHANGES:]
     times_ms = (
         effective_ms(node.facts, node.key(LINK_STATE), write)
         for write in changes
         if not is_scheduled_connection(write.body())
     )
     recent_ms = [time_ms for time_ms in times_ms if time_ms > node.now_ms - window_ms]
-    if len(recent_ms) >= flaps:
-        node.requeue_at(recent_ms[-flaps] + window_ms)
-        message = f"its connectivity has changed {flaps} times or more within {format_exact_duration(window_s)}"
-        yield node.condition(NODE_FLAPPING, recent_ms[0], message, _history_step(node))
+    if len(recent_ms) >= flap_threshold:
+        node.requeue_at(recent_ms[-flap_threshold] + window_ms)
+        message = f"connectivity changed at least {flap_threshold} times within {format_exact_duration(window_s)}"
+        yield node.condition(NODE_FLAPPING, recent_ms[0], message, _history_command(node))
 
 
-def _history_step(node: CheckedNode) -> str:
+def _history_command(node: CheckedNode) -> str:
     return f"get history {node.id} --type connectivity"

@@ -1,4 +1,4 @@
-"""Problems that controllers record in the log: links that are down, restored logs, and dropped events."""
+"""Detects controller problems recorded in the event log: lost links, log rollbacks and dropped events."""
 
 from __future__ import annotations
 
@@ -34,15 +34,17 @@ CONTROLLER_DISCONNECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_DISCONNECTED,
     weight=20,
     title="The link to {id} is down",
-    group="{count} controllers are cut off in {domain}",
+    group="{count} controllers in {domain} are disconnected",
     group_step="get peers",
 )
 
 
 @domain_check(aspects.PEER_LINK)
 def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
-    """Finds that the link between a domain's controller and its parent is down. Uses the record of the end that is
-    nearer to this controller. The item belongs to the domain of that end.
+    """Checks whether the link between a domain's controller and its parent is down.
+
+    Uses the link state recorded by the endpoint closer to this controller, and files the item under that endpoint's
+    domain.
     """
     facts, authority = context.facts, get_authority_table(context.facts)
     chain = controller_chain(authority, domain)
@@ -50,8 +52,8 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     if len(chain) < 2 or chain[-1][0] != domain or record is None:
         return CheckResult()
     (parent_domain, parent), (_, controller) = chain[-2:]
-    upwards = authority.is_within(context.own_domain, domain)
-    hop = Hop(controller, parent, domain) if upwards else Hop(parent, controller, domain)
+    is_upstream = authority.is_within(context.own_domain, domain)
+    hop = Hop(controller, parent, domain) if is_upstream else Hop(parent, controller, domain)
     since_ms = recorded_down_since_ms(facts, hop)
     if since_ms is None:
         return CheckResult()
@@ -60,16 +62,17 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     if context.now_ms < due_ms:
         return CheckResult(requeue_at_ms=None if math.isinf(due_ms) else int(due_ms))
     reason = link.reason.replace("_", " ") or "no reason was recorded"
-    evidence = f" ({link.evidence} at detection)" if link.evidence else ""
+    evidence = f" ({link.evidence} when detected)" if link.evidence else ""
     nodes = 0
-    if not upwards:
+    if not is_upstream:
         subjects = committed_state(facts).table.subjects
         nodes = sum(
-            len(subjects.get((below, "nodes"), ())) for below in authority.subtree_of(domain)
+            len(subjects.get((subdomain, "nodes"), ()))
+            for subdomain in authority.subtree_of(domain)
         )
     condition = Condition(
         CONTROLLER_DISCONNECTED,
-        domain if upwards else parent_domain,
+        domain if is_upstream else parent_domain,
         f"controllers/{hop.far}",
         Severity.HIGH,
         since_ms,
@@ -81,9 +84,10 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
 
 
 def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.PeerLink) -> float:
-    """Returns how long a controller may be without its parent before this is an item; forever in manual mode.
+    """Returns how long a parent link may be down before it is reported, in milliseconds.
 
-    Only the end of a link knows whether a periodic sync has come, so only its record makes the sync overdue.
+    The period is infinite in manual sync mode. It is also infinite while a sync is scheduled, because only the link's
+    endpoints can tell that the sync was missed, which they record as `SYNC_OVERDUE`.
     """
     mode = record.sync.mode
     if link.reason == SYNC_OVERDUE:
@@ -99,17 +103,18 @@ def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.Peer
 LOG_ROLLED_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_LOG_ROLLED_BACK,
     weight=20,
-    title="The log of {id} was set back",
-    group="{count} logs of controllers were set back in {domain}",
+    title="The event log of {id} was rolled back",
+    group="{count} controllers in {domain} had their event log rolled back",
     group_step="get conflicts --domain {domain} --open",
 )
 
 
 @domain_check(aspects.LOG_ROLLED_BACK)
 def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
-    """Finds that the log of a domain's controller was set back, as by a restore. Only time ends the item.
+    """Checks whether the event log of a domain's controller was recently rolled back, for example by a restore.
 
-    One restore is a notice that pages nobody: lost events and conflicts have items of their own.
+    A single rollback has low severity, because lost events and conflicts are reported separately. The item expires
+    after a fixed time.
     """
     record = get_authority_table(context.facts).records.get(domain)
     controller = record.controller if record is not None else ""
@@ -121,18 +126,18 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     if context.now_ms >= end_ms:
         return CheckResult()
-    severity, consequence = Severity.LOW, "and takes back what its peers hold"
+    severity, consequence = Severity.LOW, "The controller recovers missing events from its peers"
     if rollback.repeats > MAX_REPEATS_PER_RESTORE:
         severity = Severity.HIGH
-        consequence = "again and again: a copy of it seems to run elsewhere; stop one of them"
+        consequence = "This has happened repeatedly, so a clone of the controller may be running; stop one of the instances"
     condition = Condition(
         LOG_ROLLED_BACK,
         domain,
         f"controllers/{controller}",
         severity,
         since_ms,
-        f"the log of {controller} was set back to an earlier copy; it went on under incarnation "
-        f"{rollback.incarnation}, {consequence}",
+        f"the event log of {controller} was rolled back to an earlier copy and continues as "
+        f"incarnation {rollback.incarnation}. {consequence}",
         f"souverixctl get conflicts --domain {domain} --open",
     )
     return CheckResult((condition,), end_ms)
@@ -149,7 +154,7 @@ RECOVERY_MODE = AttentionKind(
 
 @domain_check(aspects.LOG_ROLLED_BACK)
 def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
-    """Finds that this controller, or one below it, is in recovery mode."""
+    """Checks whether this controller or a downstream controller is in recovery mode."""
     tree = get_authority_table(context.facts)
     since_ms = recovery.recovering_since_ms(context.facts, domain)
     if since_ms is None or not tree.is_within(domain, context.own_domain):
@@ -162,8 +167,9 @@ def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
         f"controllers/{record.controller}",
         Severity.CRITICAL,
         since_ms,
-        f"{record.controller} was restored, and may trust controllers that were excluded after the backup. It rejects "
-        f"new domain secrets and new controllers until {catch_up}an administrator confirms the membership there",
+        f"{record.controller} was restored from a backup and may trust controllers that have since "
+        f"been removed. It rejects new domain secrets and new controllers until {catch_up}an "
+        "administrator confirms its membership list",
         recovery.PREVIEW_COMMAND,
     )
     return CheckResult((condition,))
@@ -173,36 +179,37 @@ EVENTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_EVENTS_DROPPED,
     weight=25,
     title="Events are missing in {domain} after a restore",
-    group="{count} controllers have dropped events that have not come back in {domain}",
+    group="{count} controllers in {domain} dropped events that have not been recovered",
     group_step="get attention --kind events-dropped --domain {domain}",
 )
 
-#: How long dropped events are an item: 30 days, so that a loss outlasts a holiday.
+#: How long dropped events are reported: 30 days, so that the loss is still visible after a long absence.
 DROPS_SHOWN_FOR_MS = 30 * 86_400_000
 
-#: Number of dropped events that an item names. The audit entry names more.
-DROPS_NAMED = 3
+#: Maximum number of dropped events listed in an item. The audit entry lists more.
+MAX_LISTED_DROPS = 3
 
 
 @subject_check("drops")
 def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Checks a controller's record of the events that it dropped. The item ends when they are back, or with time."""
+    """Checks a controller's record of dropped events. The item ends when they are recovered, or after 30 days."""
     write = context.facts.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
     if write is None or not (dropped := write.body()).events:
         return CheckResult()
     since_ms = hlc_to_ms(write.stamp)
     if context.now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):
         return CheckResult()
-    named = "; ".join(map(format_dropped_event, dropped.events[:DROPS_NAMED]))
+    event_list = "; ".join(map(format_dropped_event, dropped.events[:MAX_LISTED_DROPS]))
     condition = Condition(
         EVENTS_DROPPED,
         domain,
         subject,
         Severity.HIGH,
         since_ms,
-        f"{write.origin.controller} dropped events of {dropped.domain} after a restore, and "
-        f"{format_dropped_count(dropped)} did not come back: {named}{'; …' if dropped.count > DROPS_NAMED else ''}. "
-        "If their writer is linked and this item stays, make these changes again",
+        f"{write.origin.controller} dropped events from domain {dropped.domain} after a restore and "
+        f"has not recovered {format_dropped_count(dropped)} of them: "
+        f"{event_list}{'; …' if dropped.count > MAX_LISTED_DROPS else ''}. If they are still missing after the "
+        "controller that wrote them has reconnected, reapply the changes",
         f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )
     return CheckResult((condition,), end_ms)

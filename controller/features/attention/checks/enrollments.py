@@ -1,4 +1,4 @@
-"""Machines that wait for approval to join, and nodes whose TPM has changed."""
+"""Detects pending enrollments and nodes whose TPM has changed."""
 
 from __future__ import annotations
 
@@ -13,44 +13,45 @@ from souverix.v1 import attention_pb2, tpm_pb2
 ENROLLMENT_PENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ENROLLMENT_PENDING,
     weight=8,
-    title="{id} waits for approval to join",
-    group="{count} machines await enrollment approval in {domain}",
+    title="{id} is awaiting enrollment approval",
+    group="{count} machines in {domain} are awaiting enrollment approval",
     group_step="get enrollments --domain {domain} --pending",
 )
 TPM_CLEARED = AttentionKind(
     attention_pb2.ATTENTION_KIND_TPM_CLEARED,
     weight=4,
-    title="A node of {domain} has new keys in its TPM",
-    group="{count} nodes of {domain} have new keys in their TPMs",
+    title="A node in {domain} has new TPM keys",
+    group="{count} nodes in {domain} have new TPM keys",
     group_step="get enrollments --domain {domain}",
 )
 TPM_REPLACED = AttentionKind(
     attention_pb2.ATTENTION_KIND_TPM_REPLACED,
     weight=10,
-    title="The disk of a node of {domain} has another TPM",
-    group="{count} disks of nodes of {domain} have other TPMs",
+    title="A node in {domain} presented a different TPM",
+    group="{count} machines in {domain} presented a different TPM",
     group_step="get enrollments --domain {domain} --pending",
 )
 NODE_CLONED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLONED,
     weight=12,
-    title="The disk of a node of {domain} was copied",
-    group="{count} copies of disks of nodes were refused in {domain}",
+    title="A cloned node was detected in {domain}",
+    group="{count} cloned nodes were rejected in {domain}",
     group_step="get enrollments --domain {domain} --pending",
 )
 
-#: How long new keys in a TPM are an item: a weekend. The node works, and the audit log keeps the entry.
+#: How long new TPM keys are reported: long enough to span a weekend. The node keeps working, and the audit log retains
+#: the event.
 CLEARED_SHOWN_MS = 3 * 86_400_000
 
-_NEW_KEYS = {
-    tpm_pb2.TPM_CASE_CLEARED: "and the same disk, as after the TPM is cleared",
-    tpm_pb2.TPM_CASE_REINSTALLED: "but without its agent's key, as after the disk is installed anew",
+_NEW_KEY_EXPLANATIONS = {
+    tpm_pb2.TPM_CASE_CLEARED: "and disk, which suggests that the TPM was cleared",
+    tpm_pb2.TPM_CASE_REINSTALLED: "but without its agent key, which suggests that the machine was reinstalled",
 }
 
 
 @subject_check("enrollments")
 def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Finds an enrollment that waits for a decision. The item ends when the enrollment expires."""
+    """Checks whether an enrollment is awaiting approval. The item ends when the enrollment expires."""
     record = ENROLLMENT.read(context.facts, domain, subject)
     if record is not None and record.HasField("tpm"):
         return _check_tpm(record, domain, subject, context.now_ms)
@@ -63,7 +64,7 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
         subject,
         Severity.MEDIUM,
         record.request_time.ToMilliseconds(),
-        f"{node} came from {record.source} with token {record.token}, and awaits enrollment approval",
+        f"{node} requested enrollment from {record.source} with token {record.token} and is awaiting approval",
         f"souverixctl describe enrollment {domain}/{node}",
         nodes=1,
     )
@@ -73,25 +74,27 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
 def _check_tpm(record: Record, domain: str, subject: str, now_ms: int) -> CheckResult:
     tpm, stage, name = record.tpm, stage_at(record, now_ms), f"{domain}/{subject.partition('/')[2]}"
     since_ms, until_ms = record.request_time.ToMilliseconds(), record.expire_time.ToMilliseconds()
-    came = f"TPM {tpm.endorsement_key[:16]} came from {record.source} as {tpm.node}"
-    message = f"{came}, and awaits approval, because {tpm.wait_reason}"
+    request_summary = (
+        f"TPM {tpm.endorsement_key[:16]} requested enrollment as {tpm.node} from {record.source}"
+    )
+    message = f"{request_summary} and is awaiting approval because {tpm.wait_reason}"
     step = f"souverixctl describe enrollment {name}"
     if (
         stage is EnrollmentStage.ISSUED
-        and tpm.case in _NEW_KEYS
+        and tpm.case in _NEW_KEY_EXPLANATIONS
         and now_ms < since_ms + CLEARED_SHOWN_MS
     ):
         kind, severity, until_ms = TPM_CLEARED, Severity.LOW, since_ms + CLEARED_SHOWN_MS
         message = (
-            f"{tpm.node} has enrolled again from {record.source}, with the same TPM {_NEW_KEYS[tpm.case]}; if nobody "
-            "has repaired it, revoke its certificates"
+            f"{tpm.node} re-enrolled from {record.source} with the same TPM {_NEW_KEY_EXPLANATIONS[tpm.case]}; if "
+            "this was unexpected, revoke the node's certificates"
         )
     elif stage is not EnrollmentStage.PENDING:
         return CheckResult()
     elif tpm.case == tpm_pb2.TPM_CASE_CLONE:
         kind, severity = NODE_CLONED, Severity.HIGH
-        message = f"{came}, and is refused, because {tpm.wait_reason}"
-        step = f'souverixctl pki reject {name} --reason "a copy of {tpm.node}"'
+        message = f"{request_summary} and was rejected because {tpm.wait_reason}"
+        step = f'souverixctl pki reject {name} --reason "clone of {tpm.node}"'
     elif tpm.case == tpm_pb2.TPM_CASE_REPLACED:
         kind, severity = TPM_REPLACED, Severity.HIGH
     else:

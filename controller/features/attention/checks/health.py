@@ -1,4 +1,4 @@
-"""Problems that show in a node's reports."""
+"""Detects unhealthy nodes, node clock skew and dropped reports."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from controller.features.attention.node_check import (
     MEASUREMENTS_AND_POLICIES,
     OPERATING,
     CheckedNode,
-    Fleet,
-    Members,
+    GroupMembers,
+    NodeBatch,
     node_check,
 )
 from controller.fleet.attention.rules import Severity
@@ -31,21 +31,21 @@ NODE_UNHEALTHY = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_UNHEALTHY,
     weight=12,
     title="{id} is unhealthy",
-    group="{count} nodes of {domain} are unhealthy",
+    group="{count} nodes in {domain} are unhealthy",
     group_step="get nodes --domain {domain} --filter 'health = FAILED OR health = DEGRADED OR phase = DEGRADED'",
     dated=False,
 )
 
 
-def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
+def _unhealthy_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     has_failed = fleet.any_of("health", node_pb2.RUNTIME_HEALTH_FAILED)
-    # The columns do not tell since when a node is in its stage.
+    # The columns do not record when a node entered DEGRADED, so those nodes need a full check.
     since_ms = np.where(
         fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase),
         NEVER,
         fleet.column("report_ms"),
     )
-    yield Members(
+    yield GroupMembers(
         NODE_UNHEALTHY, True, since_ms, np.where(has_failed, Severity.HIGH, Severity.MEDIUM)
     )
 
@@ -57,25 +57,28 @@ def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
         | fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase)
     ),
     members=_unhealthy_members,
-    # The kind is not dated, so the time of a later report changes nothing.
+    # The item keeps its first-seen time, so a newer report does not change it.
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_health(node: CheckedNode) -> Iterator[Condition]:
-    """Finds a node that is unhealthy by its own report, or by its lifecycle."""
+    """Checks whether a node reports itself as unhealthy or is in the DEGRADED lifecycle phase."""
     runtime = node.report.runtime
-    by_report, by_lifecycle = runtime.health in _UNHEALTHY, node.stage is LifecycleStage.DEGRADED
-    if not (by_report or by_lifecycle):
+    reports_unhealthy, is_degraded = (
+        runtime.health in _UNHEALTHY,
+        node.stage is LifecycleStage.DEGRADED,
+    )
+    if not (reports_unhealthy or is_degraded):
         return
     has_failed = runtime.health == node_pb2.RUNTIME_HEALTH_FAILED
-    if by_report:
-        found, reason = f"health {'FAILED' if has_failed else 'DEGRADED'}", runtime.health_reason
+    if reports_unhealthy:
+        status, reason = f"health {'FAILED' if has_failed else 'DEGRADED'}", runtime.health_reason
     else:
-        is_well = runtime.health == node_pb2.RUNTIME_HEALTH_OK
-        found = "health OK, but still in phase DEGRADED" if is_well else "phase DEGRADED"
+        is_healthy = runtime.health == node_pb2.RUNTIME_HEALTH_OK
+        status = "health OK, but still in phase DEGRADED" if is_healthy else "phase DEGRADED"
         reason = node.lifecycle.reason
-    message = f"{found}: {reason or 'no reason was given'}"
+    message = f"{status}: {reason or 'no reason was given'}"
     since_ms = node.report_ms if node.report_ms is not None else node.stage_since_ms
-    if by_lifecycle:
+    if is_degraded:
         since_ms = min(since_ms, node.stage_since_ms)
     severity = Severity.HIGH if has_failed else Severity.MEDIUM
     yield node.condition(NODE_UNHEALTHY, since_ms, message, severity=severity)
@@ -84,20 +87,23 @@ def check_health(node: CheckedNode) -> Iterator[Condition]:
 NODE_CLOCK_SKEW = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLOCK_SKEW,
     weight=6,
-    title="The clock of {id} is off",
-    group="{count} nodes of {domain} have a clock that is off",
+    title="Clock skew detected on {id}",
+    group="{count} nodes in {domain} have clock skew",
     dated=False,
 )
 
 
-def _members_by_clock(fleet: Fleet) -> Iterator[Members]:
-    # The column is rounded away from zero, by less than a second.
+def _members_by_clock(fleet: NodeBatch) -> Iterator[GroupMembers]:
+    # The column is rounded away from zero, so nodes within a second of the limit need a full check.
     ahead_s, limits = fleet.column("clock_ahead_s"), fleet.limits
-    is_sure = (ahead_s >= limits.node_clock_ahead_s + 1) | (
+    is_clearly_skewed = (ahead_s >= limits.node_clock_ahead_s + 1) | (
         ahead_s <= -limits.node_clock_behind_s - 1
     )
-    yield Members(
-        NODE_CLOCK_SKEW, True, np.where(is_sure, fleet.column("report_ms"), NEVER), Severity.LOW
+    yield GroupMembers(
+        NODE_CLOCK_SKEW,
+        True,
+        np.where(is_clearly_skewed, fleet.column("report_ms"), NEVER),
+        Severity.LOW,
     )
 
 
@@ -111,13 +117,13 @@ def _members_by_clock(fleet: Fleet) -> Iterator[Members]:
     ignores=NodeChange.POLICIES,
 )
 def check_clock(node: CheckedNode) -> Iterator[Condition]:
-    """Compares when the last report was made, by the node's clock, with when it took effect."""
+    """Detects clock skew by comparing the timestamp in the node's latest report with the time it took effect."""
     node_time_ms, report_ms = optional_ms(node.report, "report_time"), node.report_ms
     if node_time_ms is None or report_ms is None:
         return
     ahead_s = (node_time_ms - report_ms) / 1000
     if not -node.limits.node_clock_behind_s <= ahead_s <= node.limits.node_clock_ahead_s:
-        message = f"its clock is far {'ahead of' if ahead_s > 0 else 'behind'} its controller's"
+        message = f"the node's clock is too far {'ahead of' if ahead_s > 0 else 'behind'} the controller's clock"
         step = f"get observations {node.id}"
         yield node.condition(NODE_CLOCK_SKEW, report_ms, message, step, Severity.LOW)
 
@@ -125,24 +131,24 @@ def check_clock(node: CheckedNode) -> Iterator[Condition]:
 NODE_REPORTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_REPORTS_DROPPED,
     weight=15,
-    title="{id} sends too many or invalid reports",
-    group="{count} nodes of {domain} send too many or invalid reports",
+    title="{id} is sending excessive or invalid reports",
+    group="{count} nodes in {domain} are sending excessive or invalid reports",
 )
 
 
 @node_check(candidates=lambda fleet: fleet.column("incident"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_dropped_reports(node: CheckedNode) -> Iterator[Condition]:
-    """Finds a node whose reports were recently dropped or repaired."""
+    """Checks whether any of a node's reports were recently dropped or sanitized."""
     dropped = node.value(DROPPED_REPORTS)
     if dropped is None or node.has_lasted(
         dropped.last_time.ToMilliseconds(), DROPPED_REPORTS_WINDOW_S
     ):
         return
     counts = {
-        "dropped over its budget": dropped.over_budget,
-        "dropped as too large": dropped.invalid,
-        "recorded without their invalid values": dropped.repaired,
+        "dropped by the rate limit": dropped.over_budget,
+        "dropped by the size limit": dropped.invalid,
+        "stored with invalid values removed": dropped.repaired,
     }
     outcomes = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
-    message = f"its agent sends too many or invalid reports: {outcomes}"
+    message = f"the agent is sending excessive or invalid reports: {outcomes}"
     yield node.condition(NODE_REPORTS_DROPPED, dropped.first_time.ToMilliseconds(), message)

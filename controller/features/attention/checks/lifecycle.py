@@ -1,4 +1,4 @@
-"""Nodes that wait in a lifecycle stage."""
+"""Detects nodes that are quarantined or stuck in a lifecycle stage."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NODE_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_QUARANTINED,
     weight=15,
     title="{id} is in quarantine",
-    group="{count} nodes of {domain} are in quarantine",
+    group="{count} nodes in {domain} are in quarantine",
     group_step="get nodes --domain {domain} --filter phase=QUARANTINED",
 )
 
@@ -32,7 +32,7 @@ NODE_QUARANTINED = AttentionKind(
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
-    """Names the reason of a quarantine, and the way out."""
+    """Reports a quarantined node with the quarantine's reason and exit condition."""
     lifecycle = node.lifecycle
     message = f"in quarantine: {lifecycle.reason or 'no reason was given'}"
     message += f"; exit condition: {lifecycle.exit_condition}" if lifecycle.exit_condition else ""
@@ -43,8 +43,8 @@ def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
 MAINTENANCE_OVERDUE = AttentionKind(
     attention_pb2.ATTENTION_KIND_MAINTENANCE_OVERDUE,
     weight=8,
-    title="{id} is in maintenance beyond its end",
-    group="{count} nodes of {domain} are in maintenance beyond its end",
+    title="{id} has overrun its maintenance period",
+    group="{count} nodes in {domain} have overrun their maintenance period",
     group_step="get nodes --domain {domain} --filter phase=UPDATING",
 )
 
@@ -57,10 +57,10 @@ MAINTENANCE_OVERDUE = AttentionKind(
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
-    """Finds a maintenance that its controller should have ended."""
+    """Checks whether a node is still in maintenance after its maintenance period has expired."""
     end_ms = optional_ms(node.lifecycle, "expire_time")
     if end_ms is not None and node.has_lasted(end_ms, 0):
-        message = "its maintenance has expired, and its controller has not ended it"
+        message = "the maintenance period has expired, but the controller has not returned the node to service"
         step = f"set lifecycle {node.id} leave-maintenance"
         yield node.condition(MAINTENANCE_OVERDUE, end_ms, message, step)
 
@@ -69,7 +69,7 @@ UPDATE_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_UPDATE_STUCK,
     weight=10,
     title="{id} is stuck in an update",
-    group="{count} nodes of {domain} are stuck in an update",
+    group="{count} nodes in {domain} are stuck in an update",
     group_step="get nodes --domain {domain} --filter phase=UPDATING",
 )
 
@@ -80,7 +80,7 @@ UPDATE_STUCK = AttentionKind(
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_update_duration(node: CheckedNode) -> Iterator[Condition]:
-    """Finds an update that takes too long."""
+    """Checks whether a node has been updating for too long."""
     limit_s = node.limits.update_stuck_after_s
     if node.has_lasted(node.stage_since_ms, limit_s):
         message = f"updating for longer than {format_exact_duration(limit_s)}"
@@ -91,14 +91,14 @@ WIPE_NOT_CONFIRMED = AttentionKind(
     attention_pb2.ATTENTION_KIND_WIPE_NOT_CONFIRMED,
     weight=15,
     title="{id} has not confirmed its wipe",
-    group="{count} nodes of {domain} have not confirmed their wipe",
+    group="{count} nodes in {domain} have not confirmed their wipe",
     group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
 )
 DECOMMISSION_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_DECOMMISSION_STUCK,
     weight=4,
     title="{id} has been decommissioning for too long",
-    group="{count} nodes of {domain} have been decommissioning for too long",
+    group="{count} nodes in {domain} have been decommissioning for too long",
     group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
 )
 
@@ -111,10 +111,10 @@ DECOMMISSION_STUCK = AttentionKind(
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:
-    """Finds an unconfirmed wipe at once, and any other decommissioning when it takes too long."""
+    """Reports an unconfirmed wipe immediately, and any other decommissioning once it has taken too long."""
     since_ms, limit_s = node.stage_since_ms, node.limits.decommission_stuck_after_s
     if node.lifecycle.wipe_not_confirmed:
-        message = f"wipe not confirmed, after an emergency: {node.lifecycle.reason}"
+        message = f"wipe not confirmed after emergency decommissioning: {node.lifecycle.reason}"
         yield node.condition(WIPE_NOT_CONFIRMED, since_ms, message, severity=Severity.HIGH)
     elif node.has_lasted(since_ms, limit_s):
         message = f"decommissioning for longer than {format_exact_duration(limit_s)}"

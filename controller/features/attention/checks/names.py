@@ -1,4 +1,4 @@
-"""Ids that were given twice (see `federation.state.names`). Each message names the remedy."""
+"""Detects duplicate node, domain and controller IDs (see `federation.state.names`)."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from souverix.v1 import attention_pb2
 NAME_COLLISION = AttentionKind(
     attention_pb2.ATTENTION_KIND_NAME_COLLISION,
     weight=15,
-    title="The id of {id} clashes with another",
-    group="{count} ids in {domain} have an owner elsewhere",
+    title="{id} has an ID collision",
+    group="{count} IDs in {domain} are already in use elsewhere",
     group_step="get attention --kind name-collision --domain {domain}",
 )
 
 
-class NameCollisions(Tracker):
-    """Its sources are "{domain}/{subject}": the domain that records the clash, and the subject that lost its id."""
+class NameCollisionTracker(Tracker):
+    """Tracks ID collisions. A source is "{domain}/{subject}": the recording domain and the losing subject."""
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
@@ -49,25 +49,25 @@ class NameCollisions(Tracker):
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
         domain, _, subject = source.partition("/")
-        return check_clash(self.facts, context.own_domain, domain, subject)
+        return check_collision(self.facts, context.own_domain, domain, subject)
 
 
-def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
-    """Checks the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
-    clash: facts_pb2.NameCollision | None = collision_key(domain, subject).read(facts)
-    if clash is None or is_retired(facts, domain):
+def check_collision(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
+    """Checks whether `domain` has recorded an ID collision for `subject` ("domains/{id}" or "nodes/{id}")."""
+    collision: facts_pb2.NameCollision | None = collision_key(domain, subject).read(facts)
+    if collision is None or is_retired(facts, domain):
         return CheckResult()
     if subject.startswith("nodes/"):
-        condition = _of_node(facts, domain, subject, clash)
+        condition = _node_collision_condition(facts, domain, subject, collision)
     else:
-        condition = _of_domain(facts, own_domain, domain, subject, clash)
+        condition = _domain_collision_condition(facts, own_domain, domain, subject, collision)
     return CheckResult((condition,) if condition is not None else ())
 
 
-def _of_node(
-    facts: Facts, domain: str, subject: str, clash: facts_pb2.NameCollision
+def _node_collision_condition(
+    facts: Facts, domain: str, subject: str, collision: facts_pb2.NameCollision
 ) -> Condition | None:
-    """The item follows the node when it moves, and ends when it is deleted."""
+    """Builds the condition for a duplicate node ID. It follows the node across moves until the node is deleted."""
     home = find_node_home(facts, subject, lived_in=domain)
     if home is None or not exists(facts, home.domain, subject):
         return None
@@ -79,48 +79,56 @@ def _of_node(
         home.domain,
         subject,
         Severity.HIGH,
-        clash.time.ToMilliseconds(),
-        f"the id {node} belongs to a node elsewhere, so controllers above both show that one: enroll this machine "
-        f"under a new id, then delete {node} at {controller}",
+        collision.time.ToMilliseconds(),
+        f"node ID {node} is already used by another node, which hides this node from their common "
+        f"upstream controllers; enroll this machine under a new ID, then delete {node} on {controller}",
         f"souverixctl describe domain {home.domain}",
         nodes=1,
     )
 
 
-def _of_domain(
-    facts: Facts, own_domain: str, link: str, subject: str, clash: facts_pb2.NameCollision
+def _domain_collision_condition(
+    facts: Facts,
+    own_domain: str,
+    link_domain: str,
+    subject: str,
+    collision: facts_pb2.NameCollision,
 ) -> Condition | None:
     state, domain = committed_state(facts), subject.partition("/")[2]
     table = state.authority
-    if clash.declined_parent or not is_declined(state, link, domain):
+    if collision.declined_parent or not is_declined(state, link_domain, domain):
         return None
-    is_below_link = table.is_within(own_domain, link)
-    is_inside = table.is_within(domain, link) and exists(facts, domain, subject)
-    controller = next(iter(table.controllers_above(link)), link)
-    remedy = "create a domain with a new id, move the nodes there, and delete this one"
-    if is_inside and not is_below_link and not clash.controller:
+    is_downstream = table.is_within(own_domain, link_domain)
+    exists_in_subtree = table.is_within(domain, link_domain) and exists(facts, domain, subject)
+    controller = next(iter(table.controllers_above(link_domain)), link_domain)
+    remedy = "create a domain with a new ID, move the nodes there, and delete this domain"
+    if exists_in_subtree and not is_downstream and not collision.controller:
         message = (
-            f"the id {domain} was given twice within {link}, so this domain does not reach {controller}: "
-            f"{remedy}"
+            f"domain ID {domain} is used twice within {link_domain}, so this domain is not replicated to "
+            f"{controller}; {remedy}"
         )
-    elif clash.given_up or (is_below_link and not is_inside):
+    elif collision.given_up or (is_downstream and not exists_in_subtree):
         return None
     else:
-        taken = f"{clash.controller} of its controller" if clash.controller else domain
-        if clash.controller:
-            remedy = f"set up a controller with a new id; {remedy}"
+        duplicate_id = (
+            f"{collision.controller} of this domain's controller"
+            if collision.controller
+            else domain
+        )
+        if collision.controller:
+            remedy = f"set up a controller with a new ID, {remedy}"
         message = (
-            f"the id {taken} has an owner elsewhere, so nothing of this domain travels above {link}, where it works "
-            f"on. At {controller}: {remedy}"
+            f"the ID {duplicate_id} is already in use elsewhere, so this domain keeps working within {link_domain} "
+            f"but is not replicated upstream. To fix this on {controller}, {remedy}"
         )
     return Condition(
         NAME_COLLISION,
-        domain if is_inside else link,
+        domain if exists_in_subtree else link_domain,
         subject,
         Severity.HIGH,
-        clash.time.ToMilliseconds(),
+        collision.time.ToMilliseconds(),
         message,
         f"souverixctl get nodes --domain {domain}"
-        if is_inside
-        else f"souverixctl describe domain {link}",
+        if exists_in_subtree
+        else f"souverixctl describe domain {link_domain}",
     )

@@ -36,42 +36,45 @@ from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
 from souverix.versions import is_downgrade
 
-#: How many secrets a message names.
-NAMED_SECRETS: Final = 3
+#: Maximum number of secrets listed in a message.
+MAX_LISTED_SECRETS: Final = 3
 
 POLICY_DEGRADED = AttentionKind(
     attention_pb2.ATTENTION_KIND_POLICY_DEGRADED,
     weight=12,
     title="The rollout of policy {id} was aborted",
-    group="{count} policies of {domain} have an aborted rollout",
+    group="{count} policies in {domain} have an aborted rollout",
     group_step="get rollouts --domain {domain}",
 )
 SECRET_RESTORED = AttentionKind(
     attention_pb2.ATTENTION_KIND_SECRET_RESTORED,
     weight=15,
-    title="Policy {id} has restored a replaced secret",
-    group="{count} policies of {domain} have restored a replaced secret",
+    title="Policy {id} reverted a secret to an earlier value",
+    group="{count} policies in {domain} reverted a secret to an earlier value",
     group_step="get policies --domain {domain}",
 )
 ZONE_PATCH_OBSOLETE = AttentionKind(
     attention_pb2.ATTENTION_KIND_ZONE_PATCH_OBSOLETE,
     weight=3,
-    title="The inherited version has caught up with policy {id}",
-    group="{count} policies of {domain} patch a version that is now inherited",
+    title="The version override in policy {id} is no longer needed",
+    group="{count} policies in {domain} have version overrides that are no longer needed",
     group_step="get policies --domain {domain}",
 )
 
 
-class Policies(Tracker):
-    """Checks policies, including deleted ones. Its sources are "{domain}/{policy}"."""
+class PolicyTracker(Tracker):
+    """Checks all policies, including deleted policies. A source is "{domain}/{policy}"."""
 
     def touched(self, applied: AppliedCommit) -> Iterable[str]:
-        """See `Tracker.touched`. A zone can abort an inherited policy, and a zone patch depends on inherited ones."""
+        """Returns the policies in each changed domain and in its ancestors and descendants.
+
+        A zone can abort an ancestor's policy, and a zone patch depends on the policies that it inherits.
+        """
         if applied.authority_changed:
             return self.everything()
         changed = {key.domain for key in applied.of(*REVISION_ASPECTS, DOMAIN_SPEC)}
         tree = get_authority_table(self.facts)
-        related = ((*path_to(self.facts, each), *tree.subtree_of(each)) for each in changed)
+        related = ((*path_to(self.facts, domain), *tree.subtree_of(domain)) for domain in changed)
         return self._policies_in(set[str]().union(*related))
 
     def everything(self) -> Iterable[str]:
@@ -81,7 +84,9 @@ class Policies(Tracker):
     def _policies_in(self, domains: Iterable[str]) -> list[str]:
         subjects_of = committed_state(self.facts).subjects_of
         return [
-            f"{d}/{each.partition('/')[2]}" for d in domains for each in subjects_of(d, "policies")
+            f"{domain}/{subject.partition('/')[2]}"
+            for domain in domains
+            for subject in subjects_of(domain, "policies")
         ]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
@@ -106,28 +111,30 @@ def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
         message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
         since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
-        yield _condition(
+        yield _policy_condition(
             POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status"
         )
 
 
 def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
-    """Finds secrets in the target that a retained revision had replaced. An undo, a revert or an abort can do this."""
+    """Reports secrets that the target revision reverts to an already replaced value, as after an undo or abort."""
     if history.current is None or history.target is None:
         return
     if restored := find_replaced_secrets(history, set(iter_spec_secrets(history.target.spec))):
         since_ms = max(restored.values())
         message = (
-            f"revision {history.target.id} delivers an earlier value of {summarize_names(sorted(restored), NAMED_SECRETS)}; "
+            f"revision {history.target.id} delivers an earlier value of {summarize_names(sorted(restored), MAX_LISTED_SECRETS)}; "
             "set a new value if the earlier one must no longer be used"
         )
-        yield _condition(
+        yield _policy_condition(
             SECRET_RESTORED, history, Severity.HIGH, since_ms, message, "rollout history"
         )
 
 
 def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Condition]:
-    """Finds a policy that declares only versions, all of which the inherited stable revisions have since reached."""
+    """Reports a policy that only overrides versions, once the inherited stable revisions have reached those
+    versions.
+    """
     spec, current = history.spec, history.current
     if (
         spec is None
@@ -141,44 +148,59 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
     if not versions or len(versions) != len(list_declared_fields(spec)):
         return
     ancestors = path_to(facts, history.owner)[:-1]
-    # A patch overrides on purpose the revisions that its writer knew to be stable.
+    # Skip revisions that were already stable when the patch was written, because it overrides them deliberately.
     stable_since_ms = {
-        each.name: max(each.stable.time_ms, each.stable.stable_ms or 0)
+        inherited.name: max(inherited.stable.time_ms, inherited.stable.stable_ms or 0)
         for domain in ancestors
-        for each in histories_in(facts, domain, history.owner)
-        if each.stable and each.stable.id not in current.record.inherited_revisions
+        for inherited in histories_in(facts, domain, history.owner)
+        if inherited.stable and inherited.stable.id not in current.record.inherited_revisions
     }
     if not stable_since_ms:
         return
-    others = policies_at_revisions(
-        (e, e.stable) for e in histories_along(facts, history.owner) if e.name != history.name
+    other_policies = policies_at_revisions(
+        (other, other.stable)
+        for other in histories_along(facts, history.owner)
+        if other.name != history.name
     )
     since_ms = current.time_ms
     for field, version in versions.items():
-        declaring = [each for each in others if field in get_declared_versions(each.spec)]
-        inherited_ms = [stable_since_ms[e.name] for e in declaring if e.name in stable_since_ms]
+        declaring_policies = [
+            policy for policy in other_policies if field in get_declared_versions(policy.spec)
+        ]
+        inherited_ms = [
+            stable_since_ms[other.name]
+            for other in declaring_policies
+            if other.name in stable_since_ms
+        ]
         if not inherited_ms:
             return
-        uncovered = _versions_for(declaring, spec.tags, field.component)
-        if not all(each == version or is_downgrade(each, version) for each in uncovered):
+        versions_without_patch = _effective_versions(declaring_policies, spec.tags, field.component)
+        if not all(
+            fallback == version or is_downgrade(fallback, version)
+            for fallback in versions_without_patch
+        ):
             return
         since_ms = max(since_ms, *inherited_ms)
-    patched = ", ".join(f"{field.component} {version}" for field, version in versions.items())
-    message = f"the inherited policies now provide at least {patched}; delete this policy to follow them again"
-    yield _condition(ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy")
+    version_list = ", ".join(f"{field.component} {version}" for field, version in versions.items())
+    message = f"the inherited policies now provide at least {version_list}; delete this policy to follow them again"
+    yield _policy_condition(
+        ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy"
+    )
 
 
-def _versions_for(
+def _effective_versions(
     policies: Sequence[PolicyAtRevision], tags: Iterable[str], component: str
 ) -> Iterator[str]:
-    """Yields the version that `policies` give a node with `tags` and the tags of each policy in turn."""
+    """For each policy, yields the merged component version for a node that has both `tags` and that policy's tags."""
     for policy in policies:
         node_tags = {*tags, *policy.spec.tags}
-        merged = merge_policies([e for e in policies if node_tags.issuperset(e.spec.tags)])
+        merged = merge_policies(
+            [candidate for candidate in policies if node_tags.issuperset(candidate.spec.tags)]
+        )
         yield merged.desired.components[component].target_version
 
 
-def _condition(
+def _policy_condition(
     kind: AttentionKind,
     history: PolicyHistory,
     severity: Severity,

@@ -1,4 +1,4 @@
-"""Releases that nodes have refused by their pinned signers, and artifacts that have lost their version or content."""
+"""Detects releases that failed a node's pinned-signer check, and artifacts that are held back or missing content."""
 
 from __future__ import annotations
 
@@ -26,62 +26,65 @@ from souverix.v1 import attention_pb2
 RELEASE_REJECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_RELEASE_REJECTED,
     weight=20,
-    title="{id} has refused a release",
-    group="{count} nodes of {domain} have refused a release",
+    title="{id} rejected a release",
+    group="{count} nodes in {domain} rejected a release",
 )
 
 
 @node_check(
-    # Also in maintenance and without drift: the controller that sent the release decides both.
+    # Report even during maintenance and without drift, because the controller that sent the release could use either to
+    # hide the rejection.
     stages=frozenset(LifecycleStage) - {LifecycleStage.RETIRED},
     candidates=lambda fleet: fleet.column("release_rejected"),
 )
 def check_rejected_release(node: CheckedNode) -> Iterator[Condition]:
-    """Names the newest refusal of the node."""
-    refusals = [
+    """Reports the release that the node rejected most recently."""
+    rejections = [
         (
-            optional_ms(each.verification.rejected, "reject_time") or 0,
-            each.name,
-            each.verification.rejected,
+            optional_ms(state.verification.rejected, "reject_time") or 0,
+            state.name,
+            state.verification.rejected,
         )
-        for each in node.report.components
-        if each.verification.HasField("rejected")
+        for state in node.report.components
+        if state.verification.HasField("rejected")
     ]
-    if refusals:
-        refuse_ms, component, refused = max(refusals, key=lambda each: each[0])
-        message = (
-            f"was told to install {component} {refused.version}, and refused: {refused.reason}"
-        )
-        # The node's clock may be wrong, so this is limited to the time when the report took effect.
+    if rejections:
+        rejected_ms, component, rejection = max(rejections, key=lambda entry: entry[0])
+        message = f"the node rejected {component} {rejection.version}: {rejection.reason}"
+        # The node's clock may be wrong, so cap this at the time the report took effect.
         report_ms = node.report_ms or 0
-        since_ms = min(report_ms, refuse_ms or report_ms)
+        since_ms = min(report_ms, rejected_ms or report_ms)
         yield node.condition(RELEASE_REJECTED, since_ms, message, severity=Severity.HIGH)
 
 
 ARTIFACT_HELD_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_ARTIFACT_HELD_BACK,
     weight=12,
-    title="An artifact of {domain} is held back",
-    group="{count} artifacts of {domain} are held back",
+    title="An artifact in {domain} is held back",
+    group="{count} artifacts in {domain} are held back",
     group_step="get artifacts --domain {domain}",
     dated=False,
 )
 
 
-class HeldBackArtifacts(Tracker):
-    """Its sources are the domains that have artifacts."""
+class HeldBackArtifactTracker(Tracker):
+    """Tracks artifacts that are held back. A source is a domain that has artifacts."""
 
     def touched(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
         if applied.authority_changed:
             return self.everything()
         keys = applied.of(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
-        changed = {
+        changed_domains = {
             key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
         }
         table = get_authority_table(self.facts)
         return self._with_artifacts(
-            {below for each in changed for below in (each, *table.subtree_of(each))}
+            {
+                subdomain
+                for domain in changed_domains
+                for subdomain in (domain, *table.subtree_of(domain))
+            }
         )
 
     def everything(self) -> Iterable[str]:
@@ -90,7 +93,7 @@ class HeldBackArtifacts(Tracker):
 
     def _with_artifacts(self, domains: Iterable[str]) -> list[str]:
         state = committed_state(self.facts)
-        return [each for each in domains if any(state.subjects_of(each, "artifacts"))]
+        return [domain for domain in domains if any(state.subjects_of(domain, "artifacts"))]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
@@ -101,14 +104,14 @@ class HeldBackArtifacts(Tracker):
             Condition(
                 ARTIFACT_HELD_BACK,
                 source,
-                each.subject,
+                artifact.subject,
                 Severity.MEDIUM,
                 context.now_ms,
-                f"{reason}: delete this artifact, and give its content another version",
-                f"souverixctl describe artifact {source}/{each.subject.partition('/')[2]}",
+                f"{reason}; delete this artifact and publish its content under a different version",
+                f"souverixctl describe artifact {source}/{artifact.subject.partition('/')[2]}",
             )
-            for each in index.all_artifacts(source)
-            if each.exists and (reason := index.why_held_back(each.claim))
+            for artifact in index.all_artifacts(source)
+            if artifact.exists and (reason := index.why_held_back(artifact.claim))
         )
         return CheckResult(tuple(conditions))
 
@@ -117,7 +120,7 @@ ARTIFACT_CONTENT_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ARTIFACT_CONTENT_MISSING,
     weight=15,
     title="Content of artifact {id} is missing",
-    group="{count} artifacts of {domain} have missing content",
+    group="{count} artifacts in {domain} have missing content",
     group_step="get artifacts --domain {domain}",
     dated=False,
 )
@@ -125,7 +128,7 @@ ARTIFACT_CONTENT_MISSING = AttentionKind(
 
 @subject_check("artifacts")
 def check_artifact_content(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Finds uploaded content that a controller has lost. Uploading it again or deleting the artifact ends the item."""
+    """Reports uploaded content that a controller has lost, until it is uploaded again or the artifact is deleted."""
     missing = missing_content(context.facts, domain, subject)
     if not missing:
         return CheckResult()

@@ -1,4 +1,4 @@
-"""Rollouts that do not continue."""
+"""Detects blocked rollouts."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from souverix.v1 import attention_pb2
 ROLLOUT_BLOCKED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ROLLOUT_BLOCKED,
     weight=12,
-    title="Rollout {id} does not continue",
-    group="{count} rollouts of {domain} do not continue",
+    title="Rollout {id} is blocked",
+    group="{count} rollouts in {domain} are blocked",
     group_step="get rollouts --domain {domain}",
 )
 
 
-class StalledRollouts(Tracker):
-    """Finds rollouts that cannot proceed without a user. A source is the name of a policy or job."""
+class BlockedRolloutTracker(Tracker):
+    """Tracks rollouts that need user action to proceed. A source is a policy or job name."""
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
@@ -59,7 +59,7 @@ class StalledRollouts(Tracker):
             subject,
             Severity.MEDIUM,
             record.state_time.ToMilliseconds(),
-            f"the rollout does not continue: {record.reason}",
+            f"the rollout is blocked: {record.reason}",
             f"souverixctl rollout status {domain}/{run.id}{' --job' if run.is_job else ''}",
         )
         return CheckResult((condition,))

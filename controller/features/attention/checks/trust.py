@@ -1,4 +1,4 @@
-"""Nodes that cannot be trusted: by their identity, their software or their measurements."""
+"""Detects nodes whose identity, hardware, software or boot measurements cannot be trusted."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from controller.features.attention.node_check import (
     IN_SERVICE,
     MEASUREMENTS_AND_POLICIES,
     CheckedNode,
-    Fleet,
+    GroupMembers,
     Mask,
-    Members,
+    NodeBatch,
     node_check,
 )
 from controller.fleet.attention.rules import Severity
@@ -49,13 +49,13 @@ NODE_CLAIMED_TWICE = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLAIMED_TWICE,
     weight=15,
     title="{id} is claimed by two domains",
-    group="{count} nodes of {domain} are claimed by two domains",
+    group="{count} nodes in {domain} are claimed by two domains",
 )
 
 
 @node_check(candidates=lambda fleet: fleet.column("conflicted"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_placement(node: CheckedNode) -> Iterator[Condition]:
-    """Finds a node that two domains claim. The problem began with the later claim."""
+    """Checks whether two domains claim a node. The item's start time is the time of the later claim."""
     if not node.at.home.disputed:
         return
     keys = (
@@ -66,9 +66,7 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
         for key in keys
         if (write := node.facts.winner(key)) is not None
     ]
-    message = (
-        "two domains claim it: controllers that were cut off from each other have both moved it"
-    )
+    message = "claimed by two domains: two controllers moved the node while they were disconnected from each other"
     since_ms = max(claims_ms, default=0)
     yield node.condition(NODE_CLAIMED_TWICE, since_ms, message, severity=Severity.HIGH)
 
@@ -76,26 +74,26 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
 NODE_AGENT_REJECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_AGENT_REJECTED,
     weight=15,
-    title="An agent was refused as {id}",
-    group="{count} nodes of {domain} have had an agent refused",
+    title="An agent claiming to be {id} was rejected",
+    group="{count} nodes in {domain} had an agent rejected",
 )
 
 
 @node_check(candidates=lambda fleet: fleet.column("incident"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_incident(node: CheckedNode) -> Iterator[Condition]:
-    """Finds an unresolved incident with an agent that claimed to be this node's."""
+    """Checks for an unresolved incident in which an agent using this node's identity was rejected."""
     incident, since_ms = node.dated_value(RECONNECT_INCIDENT, "time")
     if since_ms and not incident.HasField("resolve_time"):
         kind = enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, incident.kind)
-        message = f"an agent that claimed to be this node was refused: {kind}, {incident.evidence}"
+        message = f"an agent claiming to be this node was rejected: {kind}, {incident.evidence}"
         yield node.condition(NODE_AGENT_REJECTED, since_ms, message, severity=Severity.HIGH)
 
 
 HARDWARE_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_HARDWARE_MISMATCH,
     weight=12,
-    title="{id} reports other hardware than expected",
-    group="{count} nodes of {domain} report other hardware than expected",
+    title="{id} reports unexpected hardware",
+    group="{count} nodes in {domain} report unexpected hardware",
     dated=False,
 )
 
@@ -106,11 +104,14 @@ HARDWARE_MISMATCH = AttentionKind(
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
-    """Finds other hardware. The item names no value, because it can leave a domain that keeps its observations."""
+    """Checks whether a node's reported hardware differs from its spec.
+
+    The message lists only field names, because the item may be sent outside a domain whose observations are restricted.
+    """
     spec, inventory = node.value(NODE_SPEC), node.value(INVENTORY)
     if spec and inventory and (differences := check_hardware(spec, inventory).differences):
-        fields = " and ".join(each.field for each in differences)
-        message = f"its hardware has another {fields} than expected"
+        fields = " and ".join(difference.field for difference in differences)
+        message = f"the hardware has an unexpected {fields}"
         step = f"describe node {node.id}"
         yield node.condition(HARDWARE_MISMATCH, node.now_ms, message, step, Severity.HIGH)
 
@@ -118,20 +119,22 @@ def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
 SUPPLY_CHAIN_VIOLATION = AttentionKind(
     attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION,
     weight=12,
-    title="{id} runs, or is to run, unverified software",
-    group="{count} nodes of {domain} run, or are to run, unverified software",
+    title="{id} is running or has been assigned unverified software",
+    group="{count} nodes in {domain} are running or have been assigned unverified software",
     dated=False,
 )
 
 
-def _under_supply_policy(fleet: Fleet) -> Mask:
-    mode_in = AdmissionPolicy(fleet.facts, fleet.now_ms).mode
-    return fleet.where("domain", lambda domain: mode_in(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF)
+def _has_supply_policy(fleet: NodeBatch) -> Mask:
+    enforcement_mode = AdmissionPolicy(fleet.facts, fleet.now_ms).mode
+    return fleet.where(
+        "domain", lambda domain: enforcement_mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF
+    )
 
 
-@node_check(stages=IN_SERVICE, candidates=_under_supply_policy, ignores=NodeChange.MEASUREMENTS)
+@node_check(stages=IN_SERVICE, candidates=_has_supply_policy, ignores=NodeChange.MEASUREMENTS)
 def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
-    """Finds software that is not verified. What runs is more severe than what is only declared."""
+    """Reports unverified software. The severity is higher if the software is already running."""
     supply_policy, domain = node.supply_policy, node.domain
     if supply_policy.mode(domain) <= artifact_pb2.ENFORCEMENT_MODE_OFF:
         return
@@ -145,18 +148,18 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         for governed_field, version in get_declared_versions(effective.desired).items()
     )
 
-    def first_unverified(versions: Iterable[tuple[str, str]]) -> str:
-        """Describes the first version that no verified artifact covers. Each comes with its component."""
+    def describe_first_unverified(versions: Iterable[tuple[str, str]]) -> str:
+        """Describes the first (version, component) pair without a verified artifact, or returns an empty string."""
         coverages = (
             supply_policy.coverage(domain, version, component)
             for version, component in versions
             if version
         )
-        return next((each.message for each in coverages if not each.is_verified), "")
+        return next((coverage.message for coverage in coverages if not coverage.is_verified), "")
 
     verdicts = (
-        (each.component, *verify_component(supply_policy, domain, each))
-        for each in list_installed_components(node.report)
+        (installed.component, *verify_component(supply_policy, domain, installed))
+        for installed in list_installed_components(node.report)
     )
     running = next(
         (
@@ -166,8 +169,10 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         ),
         "",
     )
-    desired = first_unverified([*sorted(held_back), *declared])
-    parts = [f"runs: {running}"] * bool(running) + [f"is to run: {desired}"] * bool(desired)
+    desired = describe_first_unverified([*sorted(held_back), *declared])
+    parts = [f"running software: {running}"] * bool(running) + [
+        f"desired software: {desired}"
+    ] * bool(desired)
     if parts:
         message, severity = (
             f"what it {'; '.join(parts)}",
@@ -181,64 +186,69 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
 ATTESTATION_FAILED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED,
     weight=15,
-    title="{id} has failed its attestation",
-    group="{count} nodes of {domain} have unexpected measurements",
+    title="{id} failed attestation",
+    group="{count} nodes in {domain} failed attestation",
 )
 ATTESTATION_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ATTESTATION_MISSING,
     weight=8,
-    title="{id} must attest, and is not verified",
-    group="{count} nodes of {domain} must attest, and are not verified",
+    title="{id} has no valid attestation",
+    group="{count} nodes in {domain} have no valid attestation",
 )
 
 
-def _attestation_matters(facts: Facts, domain: str) -> bool:
-    expected = resolve_attestation_policy(facts, domain)
-    return (
-        expected.has_expectations
-        and expected.on_failure >= attestation_pb2.FAILURE_ACTION_ATTENTION
-    )
+def _should_report_attestation(facts: Facts, domain: str) -> bool:
+    policy = resolve_attestation_policy(facts, domain)
+    return policy.has_expectations and policy.on_failure >= attestation_pb2.FAILURE_ACTION_ATTENTION
 
 
-def _attesting(fleet: Fleet) -> Mask:
+def _attestation_candidates(fleet: NodeBatch) -> Mask:
     has_attested = fleet.column("integrity") > 0
     if not has_attested.any():
         return has_attested
-    return has_attested & fleet.where("domain", partial(_attestation_matters, fleet.facts))
+    return has_attested & fleet.where("domain", partial(_should_report_attestation, fleet.facts))
 
 
-def _unverified_members(fleet: Fleet) -> Iterator[Members]:
-    """All verifications of a zone expire while it is cut off. Other problems are left to the check."""
+def _unverified_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
+    """Finds expired attestations in bulk, because all of a zone's attestations expire during a long partition.
+
+    Nodes with other attestation problems are deferred to `check_attestation`.
+    """
     is_verified, until_ms = (
         fleet.any_of("integrity", Integrity.VERIFIED),
         fleet.column("attested_until_ms"),
     )
     has_expired = fleet.has_lasted(is_verified, until_ms, 0)
-    yield Members(ATTESTATION_MISSING, has_expired & fleet.in_stages(IN_SERVICE), until_ms)
-    yield Members(ATTESTATION_FAILED, ~is_verified, NEVER)
+    yield GroupMembers(ATTESTATION_MISSING, has_expired & fleet.in_stages(IN_SERVICE), until_ms)
+    yield GroupMembers(ATTESTATION_FAILED, ~is_verified, NEVER)
 
 
 @node_check(
     stages=set(LifecycleStage) - {LifecycleStage.RETIRED},
-    candidates=_attesting,
+    candidates=_attestation_candidates,
     members=_unverified_members,
     ignores=NodeChange.MEASUREMENTS,
 )
 def check_attestation(node: CheckedNode) -> Iterator[Condition]:
-    """Failures count during maintenance, too, because somebody who works on a node may have changed it."""
-    recorded = node.value(ATTESTATION)
-    if recorded is None or not _attestation_matters(node.facts, node.domain):
+    """Reports a failed or missing attestation.
+
+    Failures are reported during maintenance too, because the node may have been tampered with while it was serviced.
+    """
+    attestation = node.value(ATTESTATION)
+    if attestation is None or not _should_report_attestation(node.facts, node.domain):
         return
-    state = integrity_at(recorded, node.now_ms)
+    state = integrity_at(attestation, node.now_ms)
     since = (
-        recorded.transition_time if state is recorded_integrity(recorded) else recorded.expire_time
+        attestation.transition_time
+        if state is recorded_integrity(attestation)
+        else attestation.expire_time
     )
     since_ms = since.ToMilliseconds()
     if state is Integrity.FAILED:
-        message = f"its attestation has failed: {format_findings(recorded)}"
+        message = f"failed attestation: {format_findings(attestation)}"
         step = f"describe attestation {node.id}"
         yield node.condition(ATTESTATION_FAILED, since_ms, message, step, Severity.HIGH)
     elif state is not Integrity.VERIFIED and node.stage in IN_SERVICE:
-        message = f"it must attest, and is not verified: {state.name}"
+        message = f"attestation is required, but the node's integrity status is {state.name}"
         step = f"create attestation {node.id} --wait"
         yield node.condition(ATTESTATION_MISSING, since_ms, message, step)

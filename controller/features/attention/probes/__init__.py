@@ -1,1 +1,1 @@
-"""Kinds of items that one controller observes, each beside its probe."""
+"""Attention kinds that are based on a controller's local observations, and the probes that detect them."""

@@ -1,4 +1,4 @@
-"""Certificates that expire or were revoked, keys that are missing or cannot sign, and a root key that was replaced."""
+"""Detects expiring and revoked certificates, missing or failing keys, and a superseded root key."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from souverix.v1 import attention_pb2
 
 CERTIFICATE_EXPIRING = AttentionKind(
     attention_pb2.ATTENTION_KIND_CERTIFICATE_EXPIRING,
-    # Without a valid certificate, a machine is locked out, and nothing else warns of it.
+    # An expired certificate locks the machine out, and this item is the only advance warning.
     weight=15,
-    title="A certificate of {id} needs renewal",
-    group="{count} certificates end soon or are not renewed in {domain}",
+    title="A certificate for {id} needs renewal",
+    group="{count} certificates in {domain} are expiring or failing to renew",
     group_step="get attention --kind certificate-expiring --domain {domain}",
     from_log=False,
 )
@@ -33,7 +33,10 @@ CERTIFICATE_EXPIRING = AttentionKind(
 
 @probe(slow=True)
 def probe_certificates(context: ProbeContext) -> Iterator[Condition]:
-    """Checks all certificates in use. The shortest notice is hours, and ten thousand links take some milliseconds."""
+    """Checks all certificates in use for expiry.
+
+    This is a slow probe because warnings start hours ahead, and checking 10,000 connections takes several milliseconds.
+    """
     return check_certificates(
         context.signals.read(CertificateSignal), context.limits, context.now_ms
     )
@@ -42,37 +45,42 @@ def probe_certificates(context: ProbeContext) -> Iterator[Condition]:
 def check_certificates(
     certificates: Iterable[CertificateSignal], limits: AttentionLimits, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields the certificates that expire soon, and those whose renewal fails, even if they are valid for long."""
-    for each in certificates:
-        begin_ms, end_ms = _ms(each.issue_time), _ms(each.not_after)
-        notice_ms = min(limits.certificate_notice_s * 1000, (end_ms - begin_ms) * NOTICE_SHARE)
-        due_ms = int(end_ms - notice_ms)
-        if now_ms < due_ms and not each.problem:
+    """Yields a condition for each certificate that expires soon or is failing to renew."""
+    for certificate in certificates:
+        issued_ms, expiry_ms = (
+            _to_epoch_ms(certificate.issue_time),
+            _to_epoch_ms(certificate.not_after),
+        )
+        notice_ms = min(limits.certificate_notice_s * 1000, (expiry_ms - issued_ms) * NOTICE_SHARE)
+        due_ms = int(expiry_ms - notice_ms)
+        if now_ms < due_ms and not certificate.problem:
             continue
-        ends = "ended" if now_ms >= end_ms else "ends"
-        message = f"the certificate {ends} at {each.not_after:%Y-%m-%dT%H:%M:%SZ}"
+        verb = "ended" if now_ms >= expiry_ms else "ends"
+        message = f"the certificate {verb} at {certificate.not_after:%Y-%m-%dT%H:%M:%SZ}"
         yield Condition(
             CERTIFICATE_EXPIRING,
-            each.domain,
-            each.subject,
-            Severity.CRITICAL if now_ms >= end_ms else Severity.HIGH,
+            certificate.domain,
+            certificate.subject,
+            Severity.CRITICAL if now_ms >= expiry_ms else Severity.HIGH,
             min(due_ms, now_ms),
-            f"{message}, and cannot be renewed: {each.problem}" if each.problem else message,
-            each.next_step,
-            nodes=int(each.subject.startswith("nodes/")),
+            f"{message} and cannot be renewed: {certificate.problem}"
+            if certificate.problem
+            else message,
+            certificate.next_step,
+            nodes=int(certificate.subject.startswith("nodes/")),
         )
 
 
-def _ms(time: datetime) -> int:
+def _to_epoch_ms(time: datetime) -> int:
     return int(time.timestamp() * 1000)
 
 
 CA_KEY_FAILING = AttentionKind(
     attention_pb2.ATTENTION_KIND_CA_KEY_FAILING,
-    # The certificates of nodes expire within hours.
+    # Node certificates expire within hours if they cannot be renewed.
     weight=15,
-    title="{id} has a problem with the key of its authority",
-    group="{count} controllers have a problem with the key of their authority in {domain}",
+    title="{id} has a problem with its CA key",
+    group="{count} controllers in {domain} have a problem with their CA key",
     group_step="get attention --kind ca-key-failing --domain {domain}",
     dated=False,
     from_log=False,
@@ -80,12 +88,12 @@ CA_KEY_FAILING = AttentionKind(
 
 
 @probe()
-def probe_authority_key(context: ProbeContext) -> Iterator[Condition]:
-    """Checks the PKCS#11 token of the domain's authority."""
+def probe_ca_key(context: ProbeContext) -> Iterator[Condition]:
+    """Reports problems with the domain's CA key in a PKCS#11 token."""
     for key in context.signals.read(CaKeySignal):
-        stopped = (
-            f"no certificate is issued or renewed: {key.problem}. The controller's own certificate ends at "
-            f"{key.own_not_after:%Y-%m-%dT%H:%M:%SZ}"
+        outage_message = (
+            f"certificates cannot be issued or renewed: {key.problem}. The controller's own "
+            f"certificate expires at {key.own_not_after:%Y-%m-%dT%H:%M:%SZ}"
         )
         yield Condition(
             CA_KEY_FAILING,
@@ -93,7 +101,7 @@ def probe_authority_key(context: ProbeContext) -> Iterator[Condition]:
             f"controllers/{context.controller}",
             Severity.HIGH if key.stops_issuing else Severity.MEDIUM,
             context.now_ms,
-            stopped if key.stops_issuing else key.problem,
+            outage_message if key.stops_issuing else key.problem,
             "souverix-controller doctor --config FILE",
         )
 
@@ -101,8 +109,8 @@ def probe_authority_key(context: ProbeContext) -> Iterator[Condition]:
 REVOKED_CALLER = AttentionKind(
     attention_pb2.ATTENTION_KIND_REVOKED_CALLER,
     weight=15,
-    title="{id} calls with a certificate that is no longer valid",
-    group="{count} callers present revoked certificates in {domain}",
+    title="{id} is using a certificate that is no longer valid",
+    group="{count} clients in {domain} are using revoked certificates",
     group_step="get attention --kind revoked-caller --domain {domain}",
     dated=False,
     from_log=False,
@@ -111,8 +119,9 @@ REVOKED_CALLER = AttentionKind(
 
 @probe()
 def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
-    """Yields the callers that have recently presented a revoked certificate, or one of a retired domain. Members of a
-    domain that has a successor may still be on their way to it.
+    """Reports clients that recently presented a revoked certificate or a certificate from a retired domain.
+
+    Retired domains with a successor are skipped, because their members may still be migrating.
     """
     for caller in context.signals.read(RevokedCaller):
         retirement = find_retirement(context.replica.state, caller.domain)
@@ -125,7 +134,7 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
             f"{kind}s/{name}",
             Severity.HIGH,
             caller.first_ms,
-            f"{caller.principal} goes on calling: {caller.message}",
+            f"{caller.principal} is still sending requests: {caller.message}",
             f"souverixctl get revocations --domain {caller.domain}"
             if retirement is None
             else f"souverixctl describe domain {caller.domain}",
@@ -136,8 +145,8 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
 PROVIDER_KEYS_STALE = AttentionKind(
     attention_pb2.ATTENTION_KIND_PROVIDER_KEYS_STALE,
     weight=10,
-    title="{id} may lack keys of the OpenID provider",
-    group="{count} controllers may lack keys of the OpenID provider in {domain}",
+    title="{id} may have outdated OIDC provider keys",
+    group="{count} controllers in {domain} may have outdated OIDC provider keys",
     group_step="get attention --kind provider-keys-stale --domain {domain}",
     dated=False,
     from_log=False,
@@ -146,7 +155,7 @@ PROVIDER_KEYS_STALE = AttentionKind(
 
 @probe()
 def probe_provider_keys(context: ProbeContext) -> Iterator[Condition]:
-    """Checks the keys of the OpenID provider."""
+    """Checks whether the OIDC provider's signing keys are up to date."""
     for keys in context.signals.read(ProviderKeysSignal):
         yield from check_provider_keys(keys, context.controller, context.domain, context.now_ms)
 
@@ -154,21 +163,25 @@ def probe_provider_keys(context: ProbeContext) -> Iterator[Condition]:
 def check_provider_keys(
     keys: ProviderKeysSignal, controller: str, domain: str, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields a condition if the keys may not be the provider's present ones.
+    """Yields a condition if the OIDC provider keys may be out of date.
 
-    Anybody can send a token with an unknown key. So that alone is only a hint, and none if the provider answers.
+    Anyone can send a token with an unknown key ID, so such tokens are ignored if the keys were fetched successfully.
+
+    Args:
+        keys: The status of the provider's key set.
+        controller: This controller's ID, which becomes the item's subject.
+        domain: This controller's domain.
+        now_ms: The current time, in milliseconds since the epoch.
     """
     if keys.problem:
-        failed = "fetched" if keys.is_fetched else "read"
-        effect = "tokens are refused" if keys.refuses else "the known keys stay in use"
-        message = (
-            f"the keys of the OpenID provider cannot be {failed}, and {effect}: {keys.problem}"
-        )
+        verb = "fetched" if keys.is_fetched else "read"
+        effect = "tokens are being rejected" if keys.refuses else "the cached keys remain in use"
+        message = f"the OIDC provider keys cannot be {verb}, and {effect}: {keys.problem}"
         severity = Severity.HIGH if keys.refuses else Severity.LOW
     elif keys.refuses and not keys.is_fetched:
         message = (
-            "tokens name a key that is not in access.oidc.jwks; if the provider has a new one, replace the file, or "
-            "remove the setting so that the keys are fetched"
+            "received tokens signed with a key that is not in access.oidc.jwks; if the provider has "
+            "rotated its keys, update the file, or remove the setting to fetch the keys automatically"
         )
         severity = Severity.MEDIUM
     else:
@@ -191,14 +204,21 @@ ROOT_SUPERSEDED = AttentionKind(
 
 @probe()
 def probe_root(context: ProbeContext) -> Iterator[Condition]:
-    """Checks the configured root of signatures."""
+    """Checks whether the configured root signing key is current."""
     return check_root(context.replica.state, context.controller, context.domain, context.now_ms)
 
 
 def check_root(
     state: FederationState, controller: str, domain: str, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields a condition if the configured root of signatures has been succeeded by another one."""
+    """Yields a condition if the configured root signing key has been superseded.
+
+    Args:
+        state: The replicated state, which contains the root key succession.
+        controller: This controller's ID, which becomes the item's subject.
+        domain: This controller's domain.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
     roots = state.keys.roots
     if roots.current != roots.root_key:
         yield Condition(
@@ -207,7 +227,7 @@ def check_root(
             f"controllers/{controller}",
             Severity.MEDIUM,
             now_ms,
-            f"its configuration trusts root {compute_key_id(roots.root_key)}, which root {compute_key_id(roots.current)} has "
-            "followed",
+            f"the configured root key {compute_key_id(roots.root_key)} has been superseded by "
+            f"{compute_key_id(roots.current)}",
             "souverixctl pki root chain --out root-chain.bin",
         )

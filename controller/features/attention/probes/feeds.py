@@ -1,4 +1,4 @@
-"""Feeds of advisories that are old, and sources that fail."""
+"""Detects stale advisory feeds and failing feed sources."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from souverix.v1 import attention_pb2
 FEED_STALE = AttentionKind(
     attention_pb2.ATTENTION_KIND_FEED_STALE,
     weight=10,
-    title="{id} has old advisories",
-    group="{count} controllers have old advisories in {domain}",
+    title="{id} has stale advisory feeds",
+    group="{count} controllers in {domain} have stale advisory feeds",
     group_step="get feeds",
     dated=False,
     from_log=False,
@@ -33,22 +33,27 @@ FEED_UPDATE_FAILED = AttentionKind(
 
 @probe()
 def probe_feeds(context: ProbeContext) -> Iterator[Condition]:
-    """Yields one item for all old feeds, and one for all sources that fail: they mostly have one cause."""
+    """Yields one condition for all stale feeds and one for all failing sources, as they usually share a cause."""
 
     def condition(kind: AttentionKind, severity: Severity, message: str) -> Condition:
         subject, step = f"controllers/{context.controller}", "souverixctl get feeds"
         return Condition(kind, context.domain, subject, severity, context.now_ms, message, step)
 
-    if old := [
-        each for each in context.signals.read(StaleFeedSignal) if each.day or each.is_needed
+    if stale_feeds := [
+        feed for feed in context.signals.read(StaleFeedSignal) if feed.day or feed.is_needed
     ]:
-        named = ", ".join(
-            f"{ecosystem} ends on {day}" if day else f"{ecosystem} has single records only"
-            for ecosystem, day, _ in old
+        feed_list = ", ".join(
+            f"{ecosystem} has no data after {day}"
+            if day
+            else f"{ecosystem} has only individually imported advisories"
+            for ecosystem, day, _ in stale_feeds
         )
-        severity = Severity.MEDIUM if any(each.is_needed for each in old) else Severity.LOW
-        message = f"new vulnerabilities are not found ({named}): import a new archive here or above"
+        severity = Severity.MEDIUM if any(feed.is_needed for feed in stale_feeds) else Severity.LOW
+        message = (
+            f"new vulnerabilities may go undetected ({feed_list}); import a recent advisory archive on this "
+            "controller or upstream"
+        )
         yield condition(FEED_STALE, severity, message)
-    if failed := sorted(context.signals.read(FeedSourceSignal)):
-        message = "; ".join(f"{source}: {problem}" for source, problem in failed)
+    if failed_sources := sorted(context.signals.read(FeedSourceSignal)):
+        message = "; ".join(f"{source}: {problem}" for source, problem in failed_sources)
         yield condition(FEED_UPDATE_FAILED, Severity.MEDIUM, message)

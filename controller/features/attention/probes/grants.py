@@ -1,4 +1,4 @@
-"""Both ends of a link whose parent lost the child's membership in a restore."""
+"""Detects, on both the parent and the child, that a restored parent has lost the child's membership."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ UNKNOWN_TO_PARENT = AttentionKind(
     attention_pb2.ATTENTION_KIND_UNKNOWN_TO_PARENT,
     weight=20,
     title="The parent does not recognize {id}",
-    group="{count} controllers of {domain} are not recognized by their parent",
+    group="{count} controllers in {domain} are not recognized by their parent",
     dated=False,
     from_log=False,
 )
@@ -45,8 +45,11 @@ def probe_unknown_children(context: ProbeContext) -> Iterator[Condition]:
     }
     for grant in context.signals.read(Grant):
         causes[grant.controller] = (
-            f"it presented a valid grant for domain {grant.domain} (key {grant.key.key_id}) that this controller lost "
-            "in a restore; admit it only if it has not been retired or revoked since",
+            (
+                f"the child presented a valid grant for domain {grant.domain} (key {grant.key.key_id}) "
+                "that this controller lost in a restore; admit the child only if it has not been retired "
+                "or revoked since"
+            ),
             admit_command(grant.controller),
         )
     for controller, (cause, next_step) in causes.items():

@@ -1,4 +1,4 @@
-"""What a controller measures on its links: replication lag, clock skew, limits of children, backlogs of nodes."""
+"""Detects replication lag, controller clock skew, children near their sync limits, and node report backlogs."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.probe import ProbeContext, probe, rough_extent
+from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import find_node_home
 from federation.sync.phases import SyncPhase
 from souverix.v1 import attention_pb2
 
-_PEERS = "souverixctl get peers"
+_GET_PEERS_COMMAND = "souverixctl get peers"
 
 CONTROLLER_SYNC_DEBT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
     weight=10,
-    title="{id} is far behind",
-    group="{count} controllers are far behind in {domain}",
+    title="Replication to {id} is lagging",
+    group="{count} controllers in {domain} have high replication lag",
     group_step="get peers",
     dated=False,
     from_log=False,
@@ -27,8 +27,8 @@ CONTROLLER_SYNC_DEBT = AttentionKind(
 CONTROLLER_CLOCK_SKEW = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_SKEW,
     weight=10,
-    title="The clock of {id} is off",
-    group="{count} controllers have a clock that is off in {domain}",
+    title="Clock skew detected on {id}",
+    group="{count} controllers in {domain} have clock skew",
     group_step="get peers",
     dated=False,
     from_log=False,
@@ -36,7 +36,7 @@ CONTROLLER_CLOCK_SKEW = AttentionKind(
 
 
 class PeerSignals(NamedTuple):
-    """What a controller knows about a connected controller."""
+    """The replication lag and clock skew of a connected peer."""
 
     controller: str
     #: Age of the oldest event that the peer has not acknowledged, and the number of such events.
@@ -47,11 +47,12 @@ class PeerSignals(NamedTuple):
 
 @probe(leader_only=True)
 def probe_peers(context: ProbeContext) -> Iterator[Condition]:
-    """Checks each controller with which a session is syncing."""
+    """Checks each peer that has an active sync session."""
     for view in context.peers():
         if view.phase is SyncPhase.SYNCING:
             lag = (view.debt.behind_ms, view.debt.events) if view.debt is not None else (0, 0)
-            lag = lag if view.next_sync_ms is None else (0, 0)  # It is held back on purpose.
+            # Lag is expected between scheduled syncs.
+            lag = lag if view.next_sync_ms is None else (0, 0)
             peer = PeerSignals(view.controller, *lag, view.skew_ms)
             yield from check_peer(peer, context.domain, context.limits, context.now_ms)
 
@@ -59,44 +60,58 @@ def probe_peers(context: ProbeContext) -> Iterator[Condition]:
 def check_peer(
     peer: PeerSignals, domain: str, limits: AttentionLimits, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields the problems of a link, as seen by a controller of `domain`."""
+    """Yields conditions, filed under `domain`, if a peer's replication lag or clock skew exceeds `limits`."""
     subject, severity = f"controllers/{peer.controller}", Severity.MEDIUM
     behind_s = peer.behind_ms / 1000
     if peer.events >= limits.controller_backlog or behind_s >= limits.controller_behind_s:
-        message = "it is connected, but its acknowledgements are far behind this controller"
-        by_events = peer.events / max(1, limits.controller_backlog)
-        extent = rough_extent(max(by_events, behind_s / max(1.0, limits.controller_behind_s)))
+        message = "the peer is connected but has fallen far behind in acknowledging events"
+        backlog_ratio = peer.events / max(1, limits.controller_backlog)
+        extent = quantize_extent(
+            max(backlog_ratio, behind_s / max(1.0, limits.controller_behind_s))
+        )
         since_ms = now_ms - peer.behind_ms
         yield Condition(
-            CONTROLLER_SYNC_DEBT, domain, subject, severity, since_ms, message, _PEERS, extent
+            CONTROLLER_SYNC_DEBT,
+            domain,
+            subject,
+            severity,
+            since_ms,
+            message,
+            _GET_PEERS_COMMAND,
+            extent,
         )
     if peer.skew_ms is not None and abs(peer.skew_ms) > limits.controller_clock_off_s * 1000:
         direction = "ahead of" if peer.skew_ms > 0 else "behind"
-        message = f"its clock is {direction} this controller's by more than {limits.controller_clock_off_s:g} s"
-        yield Condition(CONTROLLER_CLOCK_SKEW, domain, subject, severity, now_ms, message, _PEERS)
+        message = (
+            f"the peer's clock is more than {limits.controller_clock_off_s:g}s {direction} this "
+            "controller's clock"
+        )
+        yield Condition(
+            CONTROLLER_CLOCK_SKEW, domain, subject, severity, now_ms, message, _GET_PEERS_COMMAND
+        )
 
 
 CHILD_LIMIT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_LIMIT,
     weight=10,
-    title="{id} has used most or all of what it may send",
-    group="{count} children have used up most of their limits in {domain}",
+    title="{id} is at or near its sync limit",
+    group="{count} child domains of {domain} are at or near their sync limits",
     group_step="get peers",
     dated=False,
     from_log=False,
 )
 
-#: A child that has used this share of a limit is an item, before anything waits.
+#: Fraction of a limit at which a warning is raised, before throttling starts.
 NEAR_LIMIT = 0.8
 
 
 class LimitSignal(NamedTuple):
-    """How much a child domain has used of what it may send to its parent."""
+    """A child domain's usage of the limits on the data that it sends to its parent."""
 
     child: str
-    #: The largest share of a limit that is used.
+    #: The highest usage of any limit, as a fraction.
     share: float
-    #: Why data waits at the child, for each limit that is used up.
+    #: The throttling reason for each exhausted limit.
     waits: tuple[str, ...] = ()
 
 
@@ -105,50 +120,50 @@ def probe_child_limits(context: ProbeContext) -> Iterator[Condition]:
     """Checks each child that has limits."""
     for view in context.peers():
         if view.uses:
-            share = max(use.used / use.limit for use in view.uses)
-            signal = LimitSignal(view.domain, share, tuple(wait.reason for wait in view.waits))
+            used_fraction = max(usage.used / usage.limit for usage in view.uses)
+            signal = LimitSignal(
+                view.domain, used_fraction, tuple(wait.reason for wait in view.waits)
+            )
             yield from check_limits(signal, context.domain, context.now_ms)
 
 
 def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Condition]:
-    """Yields a condition if a child of `domain` has used most of a limit, or all of it."""
+    """Yields a condition if a child of `domain` is near a limit or is being throttled."""
     if signal.waits:
         severity = Severity.HIGH
-        message = (
-            f"what it sends is slowed down, and the rest waits there: {'; '.join(signal.waits)}"
-        )
+        message = f"the child is being throttled and is queueing its remaining data: {'; '.join(signal.waits)}"
     elif signal.share >= NEAR_LIMIT:
         severity = Severity.MEDIUM
-        message = f"it has used more than {NEAR_LIMIT:.0%} of what it may send in a day"
+        message = f"the child has used more than {NEAR_LIMIT:.0%} of its daily sync limit"
     else:
         return
     subject = f"domains/{signal.child}"
-    yield Condition(CHILD_LIMIT, domain, subject, severity, now_ms, message, _PEERS)
+    yield Condition(CHILD_LIMIT, domain, subject, severity, now_ms, message, _GET_PEERS_COMMAND)
 
 
 NODE_SYNC_DEBT = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_SYNC_DEBT,
     weight=8,
-    title="{id} has a backlog that does not arrive",
-    group="{count} nodes of {domain} have a backlog that does not arrive",
+    title="{id} has a large report backlog",
+    group="{count} nodes in {domain} have a large report backlog",
     dated=False,
     from_log=False,
 )
 
 
 class BacklogSignal(NamedTuple):
-    """Reports that wait at a connected node."""
+    """A connected node's backlog of undelivered reports."""
 
     node: str
     domain: str
     reports: int
-    #: When the node last had no waiting reports.
+    #: When the node's backlog was last empty.
     in_sync_ms: int
 
 
 @probe(leader_only=True)
 def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
-    """Yields the connected nodes with many waiting reports."""
+    """Yields a condition for each connected node with a large report backlog."""
     replica, now_s = context.replica, time.monotonic()
     for node, reports, in_sync_s in replica.connectivity.backlogs(context.limits.node_backlog):
         home = find_node_home(replica.state, f"nodes/{node}")
@@ -160,15 +175,15 @@ def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
 
 
 def backlog_condition(signal: BacklogSignal, limits: AttentionLimits) -> Condition:
-    """Returns the condition of a connected node with many waiting reports."""
+    """Builds the condition for a connected node with a large report backlog."""
     return Condition(
         NODE_SYNC_DEBT,
         signal.domain,
         f"nodes/{signal.node}",
         Severity.MEDIUM,
         signal.in_sync_ms,
-        f"connected, with at least {limits.node_backlog} reports that have not arrived",
+        f"the node is connected but has at least {limits.node_backlog} undelivered reports",
         f"souverixctl describe node {signal.node}",
-        rough_extent(signal.reports / max(1, limits.node_backlog)),
+        quantize_extent(signal.reports / max(1, limits.node_backlog)),
         nodes=1,
     )

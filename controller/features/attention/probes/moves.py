@@ -1,4 +1,4 @@
-"""Finished moves that this controller coordinated: who may still write for a successor, and who came too late."""
+"""Checks completed domain moves for writers that have not confirmed the move, and for writes after the cutoff."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from federation.writes.moves import coordinated_moves
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import attention_pb2
 
-#: How long a former parent may take to confirm the end of a move, in milliseconds. It needs one round trip.
+#: Time allowed for a former parent to confirm that a move has finished, which needs one round trip.
 CONFIRM_WITHIN_MS = 60_000
 
 MOVE_NOT_CLOSED = AttentionKind(
@@ -28,7 +28,7 @@ WRITES_NOT_MOVED = AttentionKind(
     attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED,
     weight=15,
     title="Late changes in {id} were not copied to {domain}",
-    group="{count} moved sites in {domain} lack writes that came too late",
+    group="{count} moved sites in {domain} have late changes that were not copied",
     group_step="get attention --kind writes-not-moved --domain {domain}",
     dated=False,
     from_log=False,
@@ -37,14 +37,14 @@ WRITES_NOT_MOVED = AttentionKind(
 
 @probe()
 def probe_moves(context: ProbeContext) -> Iterator[Condition]:
-    """Checks each move that is done."""
+    """Checks each completed move that this controller coordinated."""
     for move in coordinated_moves(context.replica.state):
         if move.HasField("end_time"):
-            yield from _not_closed(context, move)
-            yield from _not_moved(context, move)
+            yield from _check_open_writers(context, move)
+            yield from _check_late_writes(context, move)
 
 
-def _not_closed(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
+def _check_open_writers(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
     end_ms = move.end_time.ToMilliseconds()
     if move.open_writers and context.now_ms - end_ms >= CONFIRM_WITHIN_MS:
         yield Condition(
@@ -53,32 +53,32 @@ def _not_closed(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
             f"domains/{move.source}",
             Severity.MEDIUM,
             end_ms,
-            f"what {', '.join(move.open_writers)} writes in {move.source} is still copied to {move.successor}, "
-            "until it confirms the end of the move: link it. If it is lost or not trusted, run "
-            f"`souverixctl federation move {move.source} --close`",
+            f"writes by {', '.join(move.open_writers)} in {move.source} are still being copied to "
+            f"{move.successor}; reconnect that controller so that it can confirm the move. If it is "
+            f"lost or untrusted, run `souverixctl federation move {move.source} --close`",
             f"souverixctl get move {move.source}",
         )
 
 
-def _not_moved(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
-    """Only time ends the item."""
-    shown_from_ms = context.now_ms - context.limits.outcome_shown_for_s * 1000
-    late = [
+def _check_late_writes(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
+    """Reports writes to the source domain after the move was closed. The item expires after a fixed time."""
+    window_start_ms = context.now_ms - context.limits.outcome_shown_for_s * 1000
+    late_writers = [
         stream.origin.controller
-        for stream, held in context.replica.state.streams.items()
+        for stream, progress in context.replica.state.streams.items()
         if stream.domain == move.source
         and stream.lane is not Lane.AUDIT
-        and is_after_cutoff(move, stream.origin, stream.lane, held.applied)
-        and (held.index.time_ms_of(held.applied) or 0) > shown_from_ms
+        and is_after_cutoff(move, stream.origin, stream.lane, progress.applied)
+        and (progress.index.time_ms_of(progress.applied) or 0) > window_start_ms
     ]
-    if late:
+    if late_writers:
         yield Condition(
             WRITES_NOT_MOVED,
             move.successor,
             f"domains/{move.source}",
             Severity.HIGH,
             context.now_ms,
-            f"{min(late)} has written in {move.source} after its move was closed, and that is not copied: declare in "
-            f"{move.successor} what is still wanted",
+            f"{min(late_writers)} wrote to {move.source} after the move was closed, and those changes were "
+            f"not copied; reapply any that are still needed in {move.successor}",
             f"souverixctl get audit --domain {move.source}",
         )

@@ -1,4 +1,4 @@
-"""This controller's own place in the tree: settings that say something else, and a domain that was retired."""
+"""Detects settings that disagree with the event log, and the retirement of this controller's own domain."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from souverix.v1 import attention_pb2
 CONFIG_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONFIG_MISMATCH,
     weight=5,
-    title="The setting {id} differs from what is in force in {domain}",
-    group="{count} settings of the controller of {domain} differ from the log",
+    title="Setting {id} differs from the effective value in {domain}",
+    group="{count} controller settings in {domain} differ from their effective values",
     group_step="get attention --kind config-mismatch --domain {domain}",
     dated=False,
     from_log=False,
@@ -26,17 +26,17 @@ CONFIG_MISMATCH = AttentionKind(
 
 @probe()
 def probe_settings(context: ProbeContext) -> Iterator[Condition]:
-    """Yields the settings of this replica that differ from the log."""
+    """Yields a condition for each of this replica's settings that disagrees with the event log."""
     config, state = context.replica.config, context.replica.state
-    for each in (*find_config_mismatches(config, state), *find_ca_mismatches(config, state)):
+    for mismatch in (*find_config_mismatches(config, state), *find_ca_mismatches(config, state)):
         yield Condition(
             CONFIG_MISMATCH,
             context.domain,
-            f"settings/{each.setting}",
+            f"settings/{mismatch.setting}",
             Severity.LOW,
             context.now_ms,
-            each.message,
-            each.next_step,
+            mismatch.message,
+            mismatch.next_step,
         )
 
 
@@ -44,7 +44,7 @@ DOMAIN_RETIRED = AttentionKind(
     attention_pb2.ATTENTION_KIND_DOMAIN_RETIRED,
     weight=25,
     title="{id} serves a retired domain",
-    group="{count} controllers of {domain} are retired",
+    group="{count} controllers in {domain} are retired",
     dated=False,
     from_log=False,
 )
@@ -52,10 +52,12 @@ DOMAIN_RETIRED = AttentionKind(
 
 @probe()
 def probe_retirement(context: ProbeContext) -> Iterator[Condition]:
-    """Yields a condition if the parent has refused this controller as retired, or has passed that fact on."""
+    """Yields a condition if this controller's domain is retired, according to its parent or the event log."""
     messages = [notice.message for notice in context.signals.read(RetirementNotice)]
-    if (fact := find_retirement(context.replica.state, context.domain)) is not None:
-        messages.append(f"domain {fact.domain} was retired by {fact.principal} ({fact.reason})")
+    if (retirement := find_retirement(context.replica.state, context.domain)) is not None:
+        messages.append(
+            f"domain {retirement.domain} was retired by {retirement.principal} ({retirement.reason})"
+        )
     if messages:
         yield Condition(
             DOMAIN_RETIRED,
@@ -63,6 +65,6 @@ def probe_retirement(context: ProbeContext) -> Iterator[Condition]:
             f"controllers/{context.controller}",
             Severity.CRITICAL,
             context.now_ms,
-            f"what is written here counts nowhere else, and stays in this log: {messages[0]}",
+            f"writes to this controller stay in its local log and have no effect elsewhere: {messages[0]}",
             f"souverixctl get audit --domain {context.domain}",
         )

@@ -14,7 +14,7 @@ SECRET_KEY_LOST = AttentionKind(
     attention_pb2.ATTENTION_KIND_SECRET_KEY_LOST,
     weight=20,
     title="A secret in {id} cannot be decrypted",
-    group="{count} policies and rollouts of {domain} have secrets that cannot be decrypted",
+    group="{count} policies and rollouts in {domain} have secrets that cannot be decrypted",
     group_step="get secrets --domain {domain}",
     dated=False,
     from_log=False,

@@ -1,4 +1,4 @@
-"""Full disks, and backups and copies that are missing."""
+"""Detects low storage, failed or overdue backups, and content that is missing from replicas."""
 
 from __future__ import annotations
 
@@ -18,37 +18,37 @@ from souverix.v1 import attention_pb2
 DISK_FULL = AttentionKind(
     attention_pb2.ATTENTION_KIND_DISK_FULL,
     weight=20,
-    title="{id} is short of storage",
-    group="{count} disks and stores of controllers are full in {domain}",
+    title="{id} is running out of storage",
+    group="{count} controller disks or data stores in {domain} are running out of space",
     group_step="federation status",
     dated=False,
     from_log=False,
 )
 
-#: A disk is almost full when less than this share is free. A disk with more than AMPLE_BYTES free never counts.
-LOW_SHARE = 0.1
+#: A disk is almost full when its free space is below both this fraction and `AMPLE_BYTES`.
+LOW_FREE_FRACTION = 0.1
 AMPLE_BYTES = 1024**3
 
-#: Share of the log's disk limit, or of etcd's quota, from which on it is an item.
-LOG_NOTICE_SHARE = 0.8
+#: Fraction of the event log's size limit or etcd's quota at which a warning is raised.
+LOG_WARNING_FRACTION = 0.8
 
-_STATUS = "souverixctl federation status"
+_STATUS_COMMAND = "souverixctl federation status"
 
 
 class DiskSignal(NamedTuple):
-    """Free space on the disk of a controller's data, and why the disk or the log's store accepts no writes."""
+    """Free space in the data directory, and the reasons (if any) why the disk or the log store is rejecting writes."""
 
     free_bytes: int
     total_bytes: int
     disk_refusal: str = ""
     log_refusal: str = ""
-    #: How much of its disk limit the log uses; 0 without a limit.
+    #: Fraction of the event log's size limit in use, or 0 if there is no limit.
     log_share: float = 0.0
 
 
 @probe()
 def probe_disk(context: ProbeContext) -> Iterator[Condition]:
-    """Measures the disk of the data directory, and the store of the log."""
+    """Checks the free space in the data directory and in the event log's store."""
     storage = context.replica.log_storage
     store = storage.store if storage else None
     log = (store.refusal if store else "", storage.used_share if storage else 0.0)
@@ -66,45 +66,55 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
 def check_quota(
     controller: str, domain: str, store: StoreUsage, assumed_gib: float, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields a warning while etcd still accepts writes, but is close to its quota, or else to `assumed_gib`."""
+    """Yields a warning if etcd is close to its quota but still accepts writes.
+
+    `assumed_gib` is used as the quota if etcd does not report one.
+    """
     quota_bytes = assumed_gib * 1024**3 if store.is_quota_unknown else store.quota_bytes
     if store.refusal or quota_bytes is None:
         return
-    if (share := store.file_bytes / quota_bytes) >= LOG_NOTICE_SHARE:
+    if (used_fraction := store.file_bytes / quota_bytes) >= LOG_WARNING_FRACTION:
         quota = (
             f"an assumed quota of {assumed_gib:g} GiB (set log.assumed_quota_gib if etcd's quota differs)"
             if store.is_quota_unknown
-            else "the quota, and will reject writes at 100 %"
+            else "its quota and will reject writes at 100%"
         )
         message = (
-            f"its etcd database has reached {10 * int(10 * share)} % of {quota}: "
-            "check that auto-compaction is enabled and defragment every member, or raise the quota"
+            f"the etcd database has reached {10 * int(10 * used_fraction)}% of {quota}; check that "
+            "auto-compaction is enabled and defragment every member, or raise the quota"
         )
         subject = f"controllers/{controller}/etcd"
-        yield Condition(DISK_FULL, domain, subject, Severity.HIGH, now_ms, message, _STATUS)
+        yield Condition(DISK_FULL, domain, subject, Severity.HIGH, now_ms, message, _STATUS_COMMAND)
 
 
 def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> Iterator[Condition]:
-    """Yields what is full, or almost full."""
+    """Yields conditions if the data directory or the event log is full or almost full.
+
+    Args:
+        controller: This controller's ID, used in the items' subjects.
+        domain: This controller's domain.
+        disk: The measured disk and log usage.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
     kind, subject, severity = DISK_FULL, f"controllers/{controller}", Severity.CRITICAL
     if disk.disk_refusal:
-        message = f"its data directory takes no writes: {disk.disk_refusal}"
-        yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS)
-    elif disk.free_bytes < min(LOW_SHARE * disk.total_bytes, AMPLE_BYTES):
-        # Whole percents, so that small changes do not update the item.
-        free_text = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1} % left"
-        message = f"the disk of its data directory has less than {free_text}: make room before writes are refused"
-        yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, _STATUS)
+        message = f"cannot write to the data directory: {disk.disk_refusal}"
+        yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS_COMMAND)
+    elif disk.free_bytes < min(LOW_FREE_FRACTION * disk.total_bytes, AMPLE_BYTES):
+        # Round to a whole percentage, so that small changes do not update the item.
+        free_text = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1}% free space"
+        message = f"the data directory has less than {free_text}; free up disk space before writes start to fail"
+        yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, _STATUS_COMMAND)
     if disk.log_refusal:
-        message = f"its event log takes no writes: {disk.log_refusal}"
-        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS)
-    elif disk.log_share >= LOG_NOTICE_SHARE:
+        message = f"cannot write to the event log: {disk.log_refusal}"
+        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS_COMMAND)
+    elif disk.log_share >= LOG_WARNING_FRACTION:
         message = (
-            f"its event log uses {10 * int(10 * disk.log_share)} % of history.max_gib or more: history is kept for a "
-            "shorter time; reports are refused at 95 %, and all writes at 100 %"
+            f"the event log uses at least {10 * int(10 * disk.log_share)}% of history.max_gib, so "
+            "history retention is reduced; reports are rejected at 95%, and all writes at 100%"
         )
         severity = Severity.CRITICAL if disk.log_share >= 1 else Severity.HIGH
-        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS)
+        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS_COMMAND)
 
 
 BACKUP_OVERDUE = AttentionKind(
@@ -117,8 +127,8 @@ BACKUP_OVERDUE = AttentionKind(
     from_log=False,
 )
 
-#: Time in seconds that a backup and its trial may take. Until then, the next one is not overdue.
-BACKUP_TAKES_S = 6 * 3600.0
+#: Grace period for a backup and its test restore to finish before the backup is overdue, in seconds.
+BACKUP_GRACE_PERIOD_S = 6 * 3600.0
 
 
 @probe()
@@ -131,12 +141,19 @@ def probe_backups(context: ProbeContext) -> Iterator[Condition]:
 def check_backups(
     controller: str, domain: str, backups: BackupSignal, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields that the last backup failed, or that none was made for long."""
+    """Yields a condition if the last backup failed or the next backup is overdue.
+
+    Args:
+        controller: This controller's ID, which becomes the item's subject.
+        domain: This controller's domain.
+        backups: The time of the latest backup, the backup interval and the latest error.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
     newest_s, interval_s, problem = backups
-    message = f"its last backup failed: {problem}" if problem else ""
+    message = f"the last backup failed: {problem}" if problem else ""
     due_s = newest_s + interval_s if newest_s is not None else math.inf
-    if not problem and now_ms / 1000 > due_s + BACKUP_TAKES_S:
-        message = "its next backup has been due for hours: look for `backup` in its log"
+    if not problem and now_ms / 1000 > due_s + BACKUP_GRACE_PERIOD_S:
+        message = "the scheduled backup is several hours overdue; search the controller's logs for `backup`"
     if message:
         subject = f"controllers/{controller}"
         step = "souverixctl backup create"
@@ -146,8 +163,8 @@ def check_backups(
 COPIES_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_COPIES_MISSING,
     weight=15,
-    title="A replica of {id} may lack data",
-    group="{count} replicas may lack blobs or payloads in {domain}",
+    title="A replica of {id} may be missing data",
+    group="{count} replicas in {domain} may be missing blobs or payloads",
     group_step="get replicas",
     dated=False,
     from_log=False,
@@ -156,8 +173,8 @@ COPIES_MISSING = AttentionKind(
 
 @probe()
 def probe_copies(context: ProbeContext) -> Iterator[Condition]:
-    """Yields the replicas that could not replace this one without a loss."""
-    own = context.replica.config.controller.replica
+    """Reports replicas that could not take over from this replica without losing content."""
+    own_replica = context.replica.config.controller.replica
     for replica, reason in context.signals.read(ContentReplicationSignal):
         yield Condition(
             COPIES_MISSING,
@@ -165,6 +182,6 @@ def probe_copies(context: ProbeContext) -> Iterator[Condition]:
             f"controllers/{context.controller}/replicas/{replica}",
             Severity.HIGH,
             context.now_ms,
-            f"replica {replica} may lack blobs or payloads that {own} has: {reason}",
+            f"replica {replica} may be missing blobs or payloads that are stored on {own_replica}: {reason}",
             "souverixctl get replicas",
         )

@@ -1,11 +1,11 @@
-"""Streams of other controllers whose events this controller does not apply."""
+"""Detects event streams from other controllers that are quarantined or cannot be applied yet."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.probe import ProbeContext, probe, rough_extent
+from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.rules.bounds import STREAM_SEALED
 from federation.state.names import is_stranded
@@ -15,8 +15,8 @@ from souverix.v1 import attention_pb2
 STREAM_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_QUARANTINED,
     weight=25,
-    title="Events of {id} are in quarantine",
-    group="{count} streams have runs in quarantine in {domain}",
+    title="Events from {id} are quarantined",
+    group="{count} event streams in {domain} have quarantined events",
     group_step="get streams",
     dated=False,
     from_log=False,
@@ -24,8 +24,8 @@ STREAM_QUARANTINED = AttentionKind(
 STREAM_WAITING = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_WAITING,
     weight=10,
-    title="Events of {id} cannot take effect yet",
-    group="{count} streams wait in {domain}",
+    title="Events from {id} cannot be applied yet",
+    group="{count} event streams in {domain} cannot be applied yet",
     group_step="get streams",
     from_log=False,
 )
@@ -33,42 +33,51 @@ STREAM_WAITING = AttentionKind(
 
 @probe()
 def probe_streams(context: ProbeContext) -> Iterator[Condition]:
-    """Checks all streams of this controller's log."""
+    """Checks all event streams in this controller's log."""
     return check_streams(context.replica.state, context.domain, context.limits, context.now_ms)
 
 
 def check_streams(
     state: FederationState, domain: str, limits: AttentionLimits, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields streams that are quarantined, that had runs refused, or that wait for a key or a grant."""
+    """Reports event streams that are quarantined, have rejected batches, or are waiting for a key or grant.
+
+    Args:
+        state: The replicated state whose streams are checked.
+        domain: This controller's domain, under which the items are filed.
+        limits: Provides the time that a stream may wait before it is reported.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
     grace_period_ms = limits.stream_waits_after_s * 1000
     for stream, progress in state.streams.items():
-        refused = state.evidence.undecided(stream)
-        quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or refused > 0
-        if not (progress.waiting or quarantined) or is_stranded(state, stream):
+        rejected_count = state.evidence.undecided(stream)
+        is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
+        if not (progress.waiting or is_quarantined) or is_stranded(state, stream):
             continue
         if stream.domain in state.authority.retired:
             continue
         controller, incarnation = stream.origin
         lane = stream.lane.name.lower()
         subject = f"streams/{stream.domain}/{controller}/{incarnation}/{lane}"
-        events = f"what {controller} wrote of {stream.domain}"
+        description = f"events from {controller} for domain {stream.domain}"
         step = f"souverixctl get unapplied-batches --domain {stream.domain}"
         first_ms = progress.index.time_ms_of(progress.applied + 1)
-        if quarantined:
+        if is_quarantined:
             last_ms = progress.index.time_ms_of(progress.received)
-            reason = progress.quarantine_reason or "runs were refused and are kept as evidence"
+            reason = (
+                progress.quarantine_reason or "batches were rejected and are retained as evidence"
+            )
             yield Condition(
                 STREAM_QUARANTINED,
                 domain,
                 subject,
                 Severity.CRITICAL if progress.quarantine_reason else Severity.HIGH,
                 first_ms or last_ms or now_ms,
-                f"{events} is in quarantine: {reason}",
+                f"{description} are quarantined: {reason}",
                 step,
-                rough_extent(refused + len(progress.waiting)),
+                quantize_extent(rejected_count + len(progress.waiting)),
             )
         elif first_ms is not None and now_ms - first_ms >= grace_period_ms:
-            message = f"{events} waits: {progress.waiting_reason}"
+            message = f"{description} cannot be applied yet: {progress.waiting_reason}"
             kind, severity = STREAM_WAITING, Severity.MEDIUM
             yield Condition(kind, domain, subject, severity, first_ms, message, step)

@@ -1,4 +1,4 @@
-"""Vulnerabilities that can be fixed. The feature `advisories` finds them."""
+"""Attention items for fixable vulnerabilities, which the `advisories` feature detects."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ VULNERABILITY = AttentionKind(
 )
 
 
-def condition_of(item: VulnerabilityItem, now_ms: int) -> Condition:
-    """Returns the condition of an item."""
+def vulnerability_condition(item: VulnerabilityItem, now_ms: int) -> Condition:
+    """Converts a vulnerability finding to a condition."""
     return Condition(VULNERABILITY, since_ms=now_ms, **item._asdict())

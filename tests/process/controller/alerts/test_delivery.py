@@ -43,7 +43,7 @@ def _often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(webhooks, "BACKOFF", Backoff(10, 50))
     monkeypatch.setattr(audit_export, "BACKOFF", Backoff(10, 50))
-    monkeypatch.setattr(audit_export, "GATHER_S", 0.01)
+    monkeypatch.setattr(audit_export, "BATCH_WAIT_S", 0.01)
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ async def test_a_refused_message_does_not_stop_others(
         await until(lambda: webhook.waits_s() > 0)
         await link(root, "n2", DISCONNECTED)
         await until(lambda: types(hook) == ["started"])
-        monkeypatch.setattr(webhooks, "MAX_REFUSED_MS", 0)
+        monkeypatch.setattr(webhooks, "MAX_REJECTED_AGE_MS", 0)
         await until(lambda: webhook.waits_s() == 0)
 
 

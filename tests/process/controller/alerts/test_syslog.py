@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import uvloop
 
-from controller.features.alerts.syslog import deliver, frame
+from controller.features.alerts.syslog import deliver, encode_frame
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
 from tests.receivers import SyslogReceiver
 
-MESSAGES = b"".join(frame(6, n, "c1", f'{{"n": {n}}}') for n in range(20_000))
+MESSAGES = b"".join(encode_frame(6, n, "c1", f'{{"n": {n}}}') for n in range(20_000))
 
 Run = Callable[[Any], Any]
 
@@ -60,4 +60,4 @@ async def test_a_receiver_that_does_not_close_has_not_confirmed(
     with socket.create_server(("127.0.0.1", 0)) as silent:
         host, port = silent.getsockname()
         with pytest.raises(TimeoutError):
-            await deliver(f"{host}:{port}", None, frame(6, 0, "c1", "{}"))
+            await deliver(f"{host}:{port}", None, encode_frame(6, 0, "c1", "{}"))

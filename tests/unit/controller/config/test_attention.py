@@ -10,7 +10,7 @@ from controller.config.file import load_config
 from controller.config.sections import AttentionSection, ConfigError
 from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS
 from controller.features.attention.checks.drift import NODE_DRIFT
-from controller.features.attention.scores import weight_of
+from controller.features.attention.scores import kind_weight
 from controller.fleet.attention.rules import AttentionWeights, Severity
 
 CONFIG = f"""
@@ -59,8 +59,8 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
     assert section.group_threshold == 5
     assert section.limits().waiver_notice_s == 60.0
     weights = section.weights()
-    assert weight_of(weights, NODE_AUTONOMOUS) == 0
-    assert weight_of(weights, NODE_DRIFT) == 10.0
+    assert kind_weight(weights, NODE_AUTONOMOUS) == 0
+    assert kind_weight(weights, NODE_DRIFT) == 10.0
     assert (weights.severities[Severity.CRITICAL], weights.age_cap) == (20.0, 10.0)
     assert weights.domains == {"edge-a1": 2.0}
 

@@ -11,7 +11,7 @@ from controller.app import run_replica
 from controller.auth.client_identity import published_cas
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
-from controller.features.access.trust_anchors import publish_missing
+from controller.features.access.trust_anchors import publish_root_ca_if_missing
 from controller.fleet.trust import MAX_CAS
 from controller.pki.authority_files import (
     CaFile,
@@ -84,11 +84,11 @@ async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
     assert before == serials(top.authority(ROOT))
     assert not list(find_ca_mismatches(top.replica.config, state))
     top.keep(ROOT, top.foreign(), top.authority(ROOT))
-    await publish_missing(top.replica, top.replica.journal())
+    await publish_root_ca_if_missing(top.replica, top.replica.journal())
     settings = [each.setting for each in find_ca_mismatches(top.replica.config, state)]
     assert settings == ["trust.certificate_authority"]
     file.path.unlink()
-    await publish_missing(top.replica, top.replica.journal())
+    await publish_root_ca_if_missing(top.replica, top.replica.journal())
     assert (top.known(ROOT), top.statements()) == (before, count)
 
 

@@ -7,10 +7,10 @@ import itertools
 import pytest
 
 from controller.features.alerts import announcements
-from controller.features.alerts.announcements import Announcements, EventType
+from controller.features.alerts.announcements import Announcements, WebhookEventType
 from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
 from controller.features.attention.conditions import Condition
-from controller.features.attention.queue import AttentionQueue, Item
+from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
@@ -19,7 +19,7 @@ DOMAIN = "edge-a1"
 DELAY_S = 30.0
 
 
-def message_of(item: Item) -> attention_pb2.AttentionItem:
+def message_of(item: QueueItem) -> attention_pb2.AttentionItem:
     return attention_pb2.AttentionItem(
         id=item.id,
         kind=item.kind.number,
@@ -55,7 +55,7 @@ class Told:
         messages = []
         for news, id_ in due:
             item = self.queue.get(id_)
-            ended = news is EventType.ENDED or item is None
+            ended = news is WebhookEventType.ENDED or item is None
             message = self.announced.open[id_] if ended else message_of(item)  # type: ignore[arg-type]
             messages.append((news, message, f"m{next(self._numbers)}"))
         self.announced.enqueue(messages, 1_000)
@@ -84,13 +84,13 @@ def test_an_item_is_told_when_it_begins_gets_worse_and_ends() -> None:
     messages = Told()
     messages.put(1)
     messages.settle()
-    assert messages.sent() == [(EventType.STARTED, "nodes/n1")]
+    assert messages.sent() == [(WebhookEventType.STARTED, "nodes/n1")]
     messages.put(1, severity=Severity.CRITICAL)
     messages.settle()
-    assert messages.sent() == [(EventType.ESCALATED, "nodes/n1")]
+    assert messages.sent() == [(WebhookEventType.ESCALATED, "nodes/n1")]
     messages.put()
     messages.settle()
-    assert messages.sent() == [(EventType.ENDED, "nodes/n1")]
+    assert messages.sent() == [(WebhookEventType.ENDED, "nodes/n1")]
     messages.settle()
     assert messages.sent() == []
 
@@ -122,7 +122,7 @@ def test_a_restart_repeats_nothing_and_misses_no_end() -> None:
     messages.settle(complete=False)
     assert messages.sent() == []
     messages.settle()
-    assert messages.sent() == [(EventType.ENDED, "nodes/n1")]
+    assert messages.sent() == [(WebhookEventType.ENDED, "nodes/n1")]
 
 
 def test_a_message_keeps_its_id_until_it_is_accepted() -> None:
@@ -139,19 +139,22 @@ def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
     messages = Told()
     messages.put(1, 2, 3, 4)
     messages.settle()
-    assert messages.sent() == [(EventType.STARTED, f"domains/{DOMAIN}")]
+    assert messages.sent() == [(WebhookEventType.STARTED, f"domains/{DOMAIN}")]
     messages.put(1, 2)
     messages.settle()
     assert messages.sent() == []
     messages.put(1, 5, severity=Severity.CRITICAL)
     messages.settle()
-    assert messages.sent() == [(EventType.STARTED, "nodes/n1"), (EventType.STARTED, "nodes/n5")]
+    assert messages.sent() == [
+        (WebhookEventType.STARTED, "nodes/n1"),
+        (WebhookEventType.STARTED, "nodes/n5"),
+    ]
     messages.put()
     messages.settle()
     assert sorted(messages.sent()) == [
-        (EventType.ENDED, f"domains/{DOMAIN}"),
-        (EventType.ENDED, "nodes/n1"),
-        (EventType.ENDED, "nodes/n5"),
+        (WebhookEventType.ENDED, f"domains/{DOMAIN}"),
+        (WebhookEventType.ENDED, "nodes/n1"),
+        (WebhookEventType.ENDED, "nodes/n5"),
     ]
 
 
@@ -164,8 +167,8 @@ def test_what_ended_before_the_receiver_heard_of_it_is_not_told() -> None:
     messages.put()
     messages.settle()
     assert messages.sent() == [
-        (EventType.STARTED, tried.item.resource),
-        (EventType.ENDED, tried.item.resource),
+        (WebhookEventType.STARTED, tried.item.resource),
+        (WebhookEventType.ENDED, tried.item.resource),
     ]
     assert messages.announced.record() == receivers_pb2.WebhookRecord()
 
@@ -182,9 +185,9 @@ def test_a_postponed_message_lets_other_items_go_first() -> None:
     messages.settle()
     messages.announced.postpone(first)
     assert messages.sent() == [
-        (EventType.STARTED, "nodes/n3"),
-        (EventType.STARTED, first.item.resource),
-        (EventType.ENDED, first.item.resource),
+        (WebhookEventType.STARTED, "nodes/n3"),
+        (WebhookEventType.STARTED, first.item.resource),
+        (WebhookEventType.ENDED, first.item.resource),
     ]
 
 
@@ -195,12 +198,12 @@ def test_without_room_a_beginning_waits(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(announcements, "MAX_RECORD_BYTES", 10)
     messages.put(1, 2)
     messages.settle()
-    assert messages.sent() == [(EventType.STARTED, "nodes/n1")]
+    assert messages.sent() == [(WebhookEventType.STARTED, "nodes/n1")]
     messages.put(2)
     messages.settle()
-    assert messages.sent() == [(EventType.ENDED, "nodes/n1")]
+    assert messages.sent() == [(WebhookEventType.ENDED, "nodes/n1")]
     messages.look()
-    assert messages.sent() == [(EventType.STARTED, "nodes/n2")]
+    assert messages.sent() == [(WebhookEventType.STARTED, "nodes/n2")]
 
 
 def test_a_more_severe_item_gets_through_a_full_record() -> None:
@@ -217,7 +220,7 @@ def test_a_more_severe_item_gets_through_a_full_record() -> None:
         for _ in range(10):  # What was sent leaves room for more.
             announced.enqueue(
                 [
-                    (EventType.STARTED, each, each.id)
+                    (WebhookEventType.STARTED, each, each.id)
                     for each in items
                     if each.id not in announced.open
                 ],

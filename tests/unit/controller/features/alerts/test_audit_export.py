@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from controller.features.alerts.audit_export import frame_of
+from controller.features.alerts.audit_export import encode_audit_entry
 from controller.features.alerts.syslog import MAX_MESSAGE_BYTES
 from souverix.v1 import audit_pb2
 
@@ -23,7 +23,7 @@ def entry(**record: object) -> audit_pb2.AuditEntry:
 
 def test_a_message_has_its_length_and_the_header_of_rfc_5424() -> None:
     told = entry(principal="user:alice", outcome=audit_pb2.AUDIT_OUTCOME_DENIED)
-    length, message = frame_of(told).decode("ascii").split(" ", 1)
+    length, message = encode_audit_entry(told).decode("ascii").split(" ", 1)
     assert len(message) == int(length)
     header, text = message[: message.index("{")], message[message.index("{") :]
     # Facility 13 (log audit), severity 4 (warning).
@@ -36,13 +36,13 @@ def test_a_message_has_its_length_and_the_header_of_rfc_5424() -> None:
 
 
 def test_text_beyond_ascii_survives() -> None:
-    message = frame_of(entry(message="Schlüssel ✓\nneu")).decode("ascii")
+    message = encode_audit_entry(entry(message="Schlüssel ✓\nneu")).decode("ascii")
     assert json.loads(message[message.index("{") :])["record"]["message"] == "Schlüssel ✓\nneu"
 
 
 def test_an_entry_that_is_too_long_is_shortened_and_says_so() -> None:
     told = entry(action="test", message="m" * 20_000, details={"key": "d" * 20_000})
-    message = frame_of(told)
+    message = encode_audit_entry(told)
     assert len(message) < MAX_MESSAGE_BYTES
     document = json.loads(message[message.index(b"{") :])
     assert document["shortened"]

@@ -35,7 +35,7 @@ class Failing:
 async def test_an_export_that_fails_is_counted_and_started_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(receivers, "RETRY_S", 0.01)
+    monkeypatch.setattr(receivers, "RESTART_DELAY_S", 0.01)
     counted: list[tuple[float, str]] = []
     export, journal = Failing(), Any
     task = asyncio.create_task(

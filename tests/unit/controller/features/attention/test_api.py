@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 
 from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
-from controller.features.attention.queue import AttentionQueue, Item
+from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
@@ -135,7 +135,7 @@ async def test_a_long_list_leaves_out_no_item(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     many = [
-        Item(NODE_DISCONNECTED, ROOT, f"nodes/n{n}", Severity.HIGH, 0, "", "", id=f"{n:016}")
+        QueueItem(NODE_DISCONNECTED, ROOT, f"nodes/n{n}", Severity.HIGH, 0, "", "", id=f"{n:016}")
         for n in range(1001)
     ]
     monkeypatch.setattr(AttentionQueue, "items", lambda _: iter(many))

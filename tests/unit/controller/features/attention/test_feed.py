@@ -27,7 +27,7 @@ from controller.features.attention.checks.trust import NODE_AGENT_REJECTED
 from controller.features.attention.conditions import AttentionKind, Cause, item_id
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.links import NODE_SYNC_DEBT
-from controller.features.attention.queue import Item
+from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.signals import Signals
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
@@ -184,7 +184,7 @@ async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Controller)
             assert kinds_of(rebuilt) == kinds_of(live)
 
 
-def dated(feed: AttentionFeed) -> list[Item]:
+def dated(feed: AttentionFeed) -> list[QueueItem]:
     items = [item for item in feed.queue.items() if item.kind.dated]
     return sorted(items, key=lambda item: item.id)
 

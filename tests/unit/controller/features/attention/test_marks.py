@@ -12,19 +12,19 @@ from controller.features.attention.conditions import Cause, item_id
 from controller.features.attention.marks import (
     MAX_SNOOZE_S,
     MarkState,
+    build_withdrawal,
     check_mark,
+    get_mark_state,
     new_mark,
-    state_of,
-    withdrawal,
 )
-from controller.features.attention.queue import Item
+from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import Severity
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attention_pb2
 
 NOW_MS = 1_800_000_000_000
 CAUSE = Cause(NODE_DISCONNECTED, "edge-a1", "nodes/n1")
-ITEM = Item(
+ITEM = QueueItem(
     *CAUSE, Severity.MEDIUM, NOW_MS - 60_000, "words", "souverixctl x", nodes=1, id=item_id(CAUSE)
 )
 GROUP = replace(ITEM, subject="domains/edge-a1", nodes=10, examples=("nodes/n1", "nodes/n2"))
@@ -33,45 +33,45 @@ SEEN = new_mark(ITEM, None, ACKNOWLEDGED, "on it", 0, NOW_MS)
 
 
 def test_an_item_without_a_mark_is_open() -> None:
-    assert state_of(None, ITEM, NOW_MS) is OPEN
+    assert get_mark_state(None, ITEM, NOW_MS) is OPEN
 
 
 def test_a_mark_speaks_for_its_occurrence_only() -> None:
-    assert state_of(SEEN, ITEM, NOW_MS) is ACKNOWLEDGED
-    assert state_of(SEEN, replace(ITEM, since_ms=NOW_MS), NOW_MS) is OPEN
+    assert get_mark_state(SEEN, ITEM, NOW_MS) is ACKNOWLEDGED
+    assert get_mark_state(SEEN, replace(ITEM, since_ms=NOW_MS), NOW_MS) is OPEN
 
 
 def test_a_mark_does_not_speak_for_what_became_worse_or_much_larger() -> None:
-    assert state_of(SEEN, replace(ITEM, severity=Severity.HIGH), NOW_MS) is OPEN
-    assert state_of(SEEN, replace(ITEM, severity=Severity.LOW), NOW_MS) is ACKNOWLEDGED
+    assert get_mark_state(SEEN, replace(ITEM, severity=Severity.HIGH), NOW_MS) is OPEN
+    assert get_mark_state(SEEN, replace(ITEM, severity=Severity.LOW), NOW_MS) is ACKNOWLEDGED
     group = new_mark(GROUP, None, ACKNOWLEDGED, "power cut", 0, NOW_MS)
-    assert state_of(group, replace(GROUP, nodes=19), NOW_MS) is ACKNOWLEDGED
-    assert state_of(group, replace(GROUP, nodes=20), NOW_MS) is OPEN
+    assert get_mark_state(group, replace(GROUP, nodes=19), NOW_MS) is ACKNOWLEDGED
+    assert get_mark_state(group, replace(GROUP, nodes=20), NOW_MS) is OPEN
 
 
 def test_a_mark_on_many_lasts_while_one_of_them_is_still_in_trouble() -> None:
     group = new_mark(GROUP, None, ACKNOWLEDGED, "power cut", 0, NOW_MS)
-    assert state_of(group, replace(GROUP, since_ms=NOW_MS), NOW_MS) is ACKNOWLEDGED
-    assert state_of(group, replace(GROUP, since_ms=NOW_MS + 1), NOW_MS) is OPEN
+    assert get_mark_state(group, replace(GROUP, since_ms=NOW_MS), NOW_MS) is ACKNOWLEDGED
+    assert get_mark_state(group, replace(GROUP, since_ms=NOW_MS + 1), NOW_MS) is OPEN
 
 
 def test_where_no_fact_dates_the_beginning_a_mark_counts_until_it_is_taken_back() -> None:
     hot = replace(ITEM, kind=NODE_UNHEALTHY)
     mark = new_mark(hot, None, ACKNOWLEDGED, "fan ordered", 0, NOW_MS)
-    assert state_of(mark, replace(hot, since_ms=NOW_MS + 5), NOW_MS) is ACKNOWLEDGED
-    assert state_of(withdrawal(mark), hot, NOW_MS) is OPEN
+    assert get_mark_state(mark, replace(hot, since_ms=NOW_MS + 5), NOW_MS) is ACKNOWLEDGED
+    assert get_mark_state(build_withdrawal(mark), hot, NOW_MS) is OPEN
 
 
 def test_a_snoozed_item_is_open_again_when_its_time_is_over() -> None:
     mark = new_mark(ITEM, None, SNOOZED, "tonight", 1000, NOW_MS)
-    assert state_of(mark, ITEM, NOW_MS + 999) is SNOOZED
-    assert state_of(mark, ITEM, NOW_MS + 1000) is OPEN
+    assert get_mark_state(mark, ITEM, NOW_MS + 999) is SNOOZED
+    assert get_mark_state(mark, ITEM, NOW_MS + 1000) is OPEN
 
 
 def test_a_mark_is_taken_back_once() -> None:
     mark = new_mark(ITEM, SEEN, OPEN, "wrong node", 0, NOW_MS)
-    assert state_of(mark, ITEM, NOW_MS) is OPEN
-    for held in (None, mark, withdrawal(SEEN)):
+    assert get_mark_state(mark, ITEM, NOW_MS) is OPEN
+    for held in (None, mark, build_withdrawal(SEEN)):
         with pytest.raises(WrongState):
             new_mark(ITEM, held, OPEN, "", 0, NOW_MS)
 
@@ -82,7 +82,10 @@ def test_a_mark_keeps_what_it_was_made_for() -> None:
         "nodes/n1",
     )
     assert SEEN.occurrence_time.ToMilliseconds() == ITEM.since_ms
-    assert (withdrawal(SEEN).kind, withdrawal(SEEN).subject) == (SEEN.kind, SEEN.subject)
+    assert (build_withdrawal(SEEN).kind, build_withdrawal(SEEN).subject) == (
+        SEEN.kind,
+        SEEN.subject,
+    )
 
 
 @pytest.mark.parametrize("span_ms", [0, -1, MAX_SNOOZE_S * 1000 + 1])

@@ -38,8 +38,8 @@ from controller.features.attention.checks.trust import (
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.node_check import IN_SERVICE
 from controller.features.attention.queue import AttentionQueue
-from controller.features.attention.screening import Screening
-from controller.features.attention.sources import FactSources
+from controller.features.attention.screening import NodeScreener
+from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
@@ -130,14 +130,14 @@ class Node:
         """Runs the checks. The columns must lead to the same problems."""
         now_ms = self.root.now_ms if now_ms is None else now_ms
         state = self.root.state
-        sources = FactSources(state, self._history, LIMITS, ROOT)
+        sources = SourceEvaluator(state, self._history, LIMITS, ROOT)
         sources.begin(now_ms)
         _, result = sources.evaluate(NODE)
         at, columns, undecided = find_node(state, NODE), NodeColumns(), list[str]()
         columns.put("n1", at and summarize_node(state, DriftAnalyzer(state, now_ms), at))
         reads = self.history_reads
         queue = AttentionQueue(lambda source: sources.evaluate(source)[1].conditions, 1)
-        screening = Screening(columns, queue, lambda _: True, undecided.extend)
+        screening = NodeScreener(columns, queue, lambda _: True, undecided.extend)
         screening.mark(np.arange(len(columns)))
         screening.run(sources.context, 1)
         for source in undecided:
@@ -184,7 +184,7 @@ def test_a_node_that_is_deleted_or_unknown_has_no_problem(node: Node) -> None:
     node.link(Mode.DISCONNECTED)
     node.put(EXISTENCE, facts_pb2.Existence(exists=False))
     assert node.check() == CheckResult()
-    sources = FactSources(root_controller().state, lambda *_: [], LIMITS, ROOT)
+    sources = SourceEvaluator(root_controller().state, lambda *_: [], LIMITS, ROOT)
     assert sources.evaluate(NODE) == (NODE, CheckResult())
 
 

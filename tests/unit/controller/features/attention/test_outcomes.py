@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.features.attention.conditions import CheckResult
-from controller.features.attention.sources import FactSources
+from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import timestamp
 from federation.events.aspects import DELIVERY
@@ -23,7 +23,7 @@ class Command:
 
     def __init__(self) -> None:
         self._root = root_controller()
-        self._sources = FactSources(self._root.state, lambda *_: [], AttentionLimits(), ROOT)
+        self._sources = SourceEvaluator(self._root.state, lambda *_: [], AttentionLimits(), ROOT)
 
     def deliver(self, node: str, state: command_pb2.DeliveryState, ended_ms: int = NOW_MS) -> None:
         """Records an outcome. With `ended_ms` 0, it states no time."""

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.attention.checks.policies import Policies
+from controller.features.attention.checks.policies import PolicyTracker
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.revisions.history import history_of
@@ -24,7 +24,7 @@ def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
     """Checks the policies that the last commit touched, and returns the next step by kind."""
     assert tree.last_applied is not None
     tracker, context = (
-        Policies(tree.state),
+        PolicyTracker(tree.state),
         CheckContext(tree.state, AttentionLimits(), own_domain, tree.now_ms),
     )
     results = (tracker.evaluate(context, each) for each in tracker.touched(tree.last_applied))

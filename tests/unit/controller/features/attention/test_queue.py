@@ -15,7 +15,7 @@ from controller.features.attention.checks.drift import NODE_DRIFT
 from controller.features.attention.checks.health import NODE_UNHEALTHY
 from controller.features.attention.conditions import AttentionKind, Cause, Condition, item_id
 from controller.features.attention.probes.links import NODE_SYNC_DEBT
-from controller.features.attention.queue import AttentionQueue, Item
+from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
 
 DOMAIN = "edge-a1"
@@ -46,7 +46,7 @@ def put(queue: AttentionQueue, *conditions: Condition) -> None:
     queue.refresh()
 
 
-def shown(queue: AttentionQueue) -> list[Item]:
+def shown(queue: AttentionQueue) -> list[QueueItem]:
     return sorted(queue.items(), key=lambda item: item.id)
 
 
@@ -210,7 +210,7 @@ def test_items_depend_on_the_last_word_of_each_source_alone(
         rebuilt.put(subject, last[subject])
     rebuilt.refresh()
 
-    def dated(queue: AttentionQueue) -> list[Item]:
+    def dated(queue: AttentionQueue) -> list[QueueItem]:
         return [item for item in shown(queue) if item.kind is not NODE_UNHEALTHY]
 
     assert dated(live) == dated(rebuilt)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.attention.catalogue import KINDS, declared
+from controller.features.attention.catalogue import KINDS, find_declarations
 from controller.features.attention.checks.conflicts import AUTHORITY_MISMATCH
 from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
 from controller.features.attention.checks.drift import NODE_DRIFT
 from controller.features.attention.conditions import AttentionKind, Cause, item_id
-from controller.features.attention.scores import Score, score_of
+from controller.features.attention.scores import Score, compute_score
 from controller.fleet.attention.rules import KIND_NAMES, AttentionWeights, Severity
 
 HOUR_S = 3600.0
@@ -24,11 +24,11 @@ def score(
     extent: float = 1.0,
     weights: AttentionWeights | None = None,
 ) -> Score:
-    return score_of(weights or AttentionWeights(), kind, severity, age_s, nodes, extent, PATH)
+    return compute_score(weights or AttentionWeights(), kind, severity, age_s, nodes, extent, PATH)
 
 
 def test_every_kind_of_the_protocol_is_declared_exactly_once() -> None:
-    assert sorted(kind.number for kind in declared(AttentionKind)) == sorted(KIND_NAMES)
+    assert sorted(kind.number for kind in find_declarations(AttentionKind)) == sorted(KIND_NAMES)
 
 
 def test_every_kind_has_a_weight_and_can_describe_a_group() -> None:

@@ -19,8 +19,8 @@ from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS
 from controller.features.attention.checks.drift import NODE_DRIFT
 from controller.features.attention.checks.health import NODE_UNHEALTHY
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.queue import AttentionQueue, Item
-from controller.features.attention.sources import FactSources
+from controller.features.attention.queue import AttentionQueue, QueueItem
+from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, AttentionWeights
 from controller.fleet.attention.signals import Signals
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
@@ -56,7 +56,7 @@ class Fed(Follower):
         super().__init__(controller)
         self.errors: list[Any] = []
         self.feed = self.new_feed()
-        self._sources = FactSources(self.state, self.histories.of, LIMITS, ROOT)
+        self._sources = SourceEvaluator(self.state, self.histories.of, LIMITS, ROOT)
         self._plain = AttentionQueue(
             lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_threshold
         )
@@ -73,7 +73,7 @@ class Fed(Follower):
         )
         return AttentionFeed(replica, list, Signals())
 
-    async def items(self, feed: AttentionFeed) -> set[Item]:
+    async def items(self, feed: AttentionFeed) -> set[QueueItem]:
         """Returns the items of nodes as soon as the feed says that they are complete."""
         feed.has_caught_up = self.live.has_caught_up = True
         for _ in range(100):
@@ -84,7 +84,7 @@ class Fed(Follower):
         assert not self.errors
         return {item for item in feed.queue.items() if item.nodes}
 
-    def plain_items(self) -> set[Item]:
+    def plain_items(self) -> set[QueueItem]:
         self._sources.begin(self.controller.now_ms)
         for _, subject in self.state.subjects_everywhere("nodes"):
             self._plain.put(subject, self._sources.evaluate(subject)[1].conditions)
@@ -113,7 +113,7 @@ async def running(fed: Fed, feed: AttentionFeed) -> AsyncIterator[None]:
             await asyncio.gather(task, return_exceptions=True)
 
 
-def without_first_seen(items: set[Item]) -> set[Item]:
+def without_first_seen(items: set[QueueItem]) -> set[QueueItem]:
     """Leaves out what depends on when a process first saw a problem."""
     return {
         item
@@ -182,7 +182,7 @@ async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() ->
     away = connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_AUTONOMOUS", since={"seconds": 1})
     async with running(fed, fed.feed):
         assert await fed.items(fed.feed) == set()
-        with patch.object(FactSources, "_check_node") as check_node:
+        with patch.object(SourceEvaluator, "_check_node") as check_node:
             put_policy(controller, ROOT, target_version="2.0.0")
             fed.follow()
             assert not fed.feed.complete
@@ -201,7 +201,9 @@ async def test_a_probe_that_becomes_due_does_not_make_the_items_incomplete() -> 
     fed = Fed(tree())
     async with running(fed, fed.feed):
         await fed.items(fed.feed)
-        with patch.object(time, "monotonic", return_value=time.monotonic() + feed_module.SWEEP_S):
+        with patch.object(
+            time, "monotonic", return_value=time.monotonic() + feed_module.PROBE_INTERVAL_S
+        ):
             assert fed.feed.complete
 
 

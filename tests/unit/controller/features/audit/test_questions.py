@@ -15,7 +15,7 @@ import pytest
 from controller.app import FEATURES
 from controller.config.sections import AccessSection
 from controller.features.access.api import MAX_MEMBERS
-from controller.features.alerts.audit_export import frame_of
+from controller.features.alerts.audit_export import encode_audit_entry
 from controller.features.alerts.syslog import MAX_MESSAGE_BYTES
 from controller.features.audit import api
 from controller.fleet.audit import entries
@@ -184,7 +184,7 @@ async def test_each_node_of_the_largest_batch_is_found(top: Controller) -> None:
     assert (last.changes_truncated, last.changes[0].new_value) == (True, "(cut)")
     entry = (await call(top, "ListAuditEntries")).entries[0]
     entry.record.justification = "\N{ROCKET}" * 1024
-    assert len(frame_of(entry)) < MAX_MESSAGE_BYTES
+    assert len(encode_audit_entry(entry)) < MAX_MESSAGE_BYTES
 
 
 async def test_the_operator_of_a_zone_learns_nothing_of_another(top: Controller) -> None:

@@ -11,7 +11,7 @@ import pytest
 from controller.errors.exceptions import JournalError
 from controller.features.attention.checks.controllers import DROPS_SHOWN_FOR_MS, EVENTS_DROPPED
 from controller.features.attention.conditions import Condition
-from controller.features.attention.sources import FactSources
+from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -30,7 +30,7 @@ STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)
 
 
 def items(at: Controller, later_ms: int = 0) -> list[Condition]:
-    sources = FactSources(at.state, lambda *_: [], AttentionLimits(), at.domain)
+    sources = SourceEvaluator(at.state, lambda *_: [], AttentionLimits(), at.domain)
     sources.begin(time.time_ns() // 1_000_000 + later_ms)
     return [
         each for source in sources.everything() for each in sources.evaluate(source)[1].conditions
