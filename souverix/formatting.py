@@ -1,6 +1,6 @@
-"""Durations, sizes, numbers and enums as people read and write them, the same in all programs.
+"""Parses and formats durations, sizes, numbers and enums consistently across all commands.
 
-It imports only the standard library, so that every program and the client can use it.
+This module imports only the standard library, so that every binary and the standalone client can use it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ _UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _UNITS_S = {unit: milliseconds / 1000 for unit, milliseconds in _UNITS_MS.items()}
 _DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|[smhd])", re.ASCII)
 _DURATION = re.compile(f"(?:{_DURATION_PART.pattern})+", re.ASCII)
-#: From how many seconds on each unit is used. "36h" says more than "1d".
+#: The minimum duration for each unit. Days start at 48 hours, because "36h" is more informative than "1d".
 _THRESHOLDS_S = {"d": 2 * 86_400, "h": 3600, "m": 60, "s": 0}
 
 _BINARY_UNITS = {"GiB": 2**30, "MiB": 2**20, "KiB": 2**10}
@@ -22,7 +22,7 @@ _SIZE_UNITS = {"": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9} | {
 
 
 def duration_ms(text: str) -> float | None:
-    """Returns the milliseconds of a duration such as "250ms", "3.75h" or "1h30m", or None if the text is invalid."""
+    """Parses a duration such as "250ms", "3.75h" or "1h30m" into milliseconds. Returns None if it is invalid."""
     if not _DURATION.fullmatch(text):
         return None
     total_ms = sum(float(number) * _UNITS_MS[unit] for number, unit in _DURATION_PART.findall(text))
@@ -41,7 +41,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_whole_duration(seconds: float) -> str:
-    """Formats an age, rounded down to a whole number of one unit: "45s", "17h". It must not be negative."""
+    """Formats a non-negative duration, rounded down to a whole number of one unit: "45s", "17h"."""
     unit = _unit_for(seconds)
     return f"{int(seconds / _UNITS_S[unit])}{unit}"
 
@@ -57,7 +57,7 @@ def _unit_for(seconds: float) -> str:
 
 
 def size_bytes(text: str) -> int | None:
-    """Returns the bytes of a size such as "100MB", "4MiB" or "512", or None if the text is invalid."""
+    """Parses a size such as "100MB", "4MiB" or "512" into bytes. Returns None if it is invalid."""
     parts = re.fullmatch(r"([0-9]{1,30})([a-z]*)", text.strip().lower())
     return int(parts[1]) * _SIZE_UNITS[parts[2]] if parts and parts[2] in _SIZE_UNITS else None
 
@@ -70,19 +70,19 @@ def format_size(byte_count: int) -> str:
     return f"{byte_count} B"
 
 
-def whole_numbers(value: Any) -> Any:
-    """Returns a document with 3 instead of 3.0. A protobuf Struct stores all numbers as floating point."""
+def normalize_numbers(value: Any) -> Any:
+    """Converts integral floats in a document to ints (3.0 to 3). A protobuf Struct stores all numbers as floats."""
     if isinstance(value, dict):
-        return {key: whole_numbers(each) for key, each in value.items()}
+        return {key: normalize_numbers(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [whole_numbers(each) for each in value]
+        return [normalize_numbers(item) for item in value]
     # Larger numbers stay floating point: as integers, they would be rejected when the document is read back.
     is_exact = isinstance(value, float) and value.is_integer() and abs(value) <= 2**53
     return int(value) if is_exact else value
 
 
 def counted(number: int, noun: str) -> str:
-    """Returns a number with its noun: "1 node", "2 nodes", "2 batches"."""
+    """Formats a count with a singular or plural noun: "1 node", "2 nodes", "2 batches"."""
     ending = "" if number == 1 else "es" if noun.endswith("ch") else "s"
     return f"{number} {noun}{ending}"
 
@@ -96,15 +96,15 @@ def format_fault_tolerance(failures: int | None) -> str:
 
 def format_availability(reply: Any) -> str:
     """Summarizes a `ListReplicasResponse`: "3 of 3 replicas up, fault tolerance 1"."""
-    states = [enum_field_name(each, "liveness") for each in reply.replicas]
+    states = [enum_field_name(replica, "liveness") for replica in reply.replicas]
     replicas = f"{states.count('UP')} of {counted(len(states), 'replica')} up"
     return ", ".join(
         [
             replicas if all(states) else "etcd is unreachable",
             *(
-                f"etcd endpoint {each.address} down"
-                for each in reply.etcd_endpoints
-                if enum_field_name(each, "liveness") == "DOWN"
+                f"etcd endpoint {endpoint.address} down"
+                for endpoint in reply.etcd_endpoints
+                if enum_field_name(endpoint, "liveness") == "DOWN"
             ),
             format_fault_tolerance(
                 reply.fault_tolerance if reply.HasField("fault_tolerance") else None
@@ -114,14 +114,14 @@ def format_availability(reply: Any) -> str:
 
 
 def enum_prefix(descriptor: Any) -> str:
-    """Returns what the values of a protobuf enum begin with, such as "CONNECTIVITY_MODE_"."""
+    """Returns the common prefix of a protobuf enum's values, such as "CONNECTIVITY_MODE_"."""
     return str(descriptor.values_by_number[0].name).removesuffix("UNSPECIFIED")
 
 
 def enum_name(descriptor: Any, number: int) -> str:
-    """Returns a value of a protobuf enum without its prefix, such as "LIVE".
+    """Returns the name of a protobuf enum value without its prefix, such as "LIVE".
 
-    The unspecified value is "". A value of a later release is its number.
+    Returns an empty string for the unspecified value, and the number for an unknown value from a newer release.
     """
     value = descriptor.values_by_number.get(number)
     if value is None:
@@ -130,43 +130,43 @@ def enum_name(descriptor: Any, number: int) -> str:
 
 
 def enum_field_name(message: Any, field: str) -> str:
-    """Returns the `enum_name` of the value in a field of a protobuf message."""
+    """Returns the `enum_name` of a message's enum field."""
     return enum_name(message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field))
 
 
 def format_node_verification(component: Any) -> str:
-    """Says what a node has verified by itself of a `ComponentState`, and by which pins."""
+    """Describes a node's own verification of a `ComponentState`, including the pins that it used."""
     if not component.HasField("verification"):
         return "unknown"
-    found = component.verification
-    if found.problem:
-        return f"unusable pins: {found.problem}"
-    if not found.pinned:
-        return "no: no signer is pinned"
-    proved = {
-        "NONE": "not what runs",
-        "SIGNATURE": f"signature by {found.signer}",
-        "STATEMENT": f"statement by {found.signer}, counter {found.counter}",
-    }.get(enum_field_name(found, "grade"), "unknown")
-    return f"{proved} (pins {found.pins}, generation {found.generation})"
+    verification = component.verification
+    if verification.problem:
+        return f"unusable pins: {verification.problem}"
+    if not verification.pinned:
+        return "not verified: no signer is pinned"
+    result = {
+        "NONE": "running release not verified",
+        "SIGNATURE": f"signature by {verification.signer}",
+        "STATEMENT": f"statement by {verification.signer}, counter {verification.counter}",
+    }.get(enum_field_name(verification, "grade"), "unknown")
+    return f"{result} (pins {verification.pins}, generation {verification.generation})"
 
 
 def is_linked(link: Any) -> bool:
-    """Tells whether a node has a link by a `LinkState`. Its `last_seen_time` is then not the last contact."""
+    """Returns whether a `LinkState` shows a connected node, whose `last_seen_time` is not its latest contact."""
     mode = enum_field_name(link, "mode")
-    is_visiting = mode == "EDGE_CACHED" and not link.HasField("return_time")
-    return is_visiting or mode in ("LIVE", "DELAYED", "RETURNING", "REPLAYING")
+    has_scheduled_connection = mode == "EDGE_CACHED" and not link.HasField("return_time")
+    return has_scheduled_connection or mode in ("LIVE", "DELAYED", "RETURNING", "REPLAYING")
 
 
-def is_out_of_touch(connectivity: Any) -> bool:
-    """Tells by a `Connectivity` whether a node is away, or its controller cannot be reached."""
+def is_node_unreachable(connectivity: Any) -> bool:
+    """Returns whether a `Connectivity` shows that the node is offline or its controller is unreachable."""
     link = connectivity.link
     return bool(connectivity.HasField("last_known") or (link.mode and not is_linked(link)))
 
 
-def joint_health(counts: Any) -> Any:
-    """Returns the name of the health of several edges together, from their counts. It is OK or DOWN only if all are."""
-    states = {enum_field_name(each, "state") for each in counts}
+def aggregate_health(counts: Any) -> Any:
+    """Combines per-state edge counts into one health state, which is OK or DOWN only if all edges agree."""
+    states = {enum_field_name(count, "state") for count in counts}
     if "DEGRADED" in states or states >= {"OK", "DOWN"}:
         return "EDGE_HEALTH_STATE_DEGRADED"
     return f"EDGE_HEALTH_STATE_{states.pop() if states in ({'OK'}, {'DOWN'}) else 'UNKNOWN'}"

@@ -30,8 +30,8 @@ from controller.replica.data_format import check_data_format
 from controller.replica.replica import Replica
 from controller.replica.tree_position import position_problems
 from controller.sync.strategy import EffectiveSyncStrategy, effective_sync_strategy
-from souverix.diagnosis.findings import Finding, Outcome, Step
-from souverix.diagnosis.service import why_not_here, why_unwritable
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
+from souverix.diagnosis.service import explain_unbindable, explain_unwritable
 from souverix.pkcs11.keys import Pkcs11Key
 from souverix.telemetry.port import TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
@@ -97,10 +97,10 @@ def _check_host(config: ControllerConfig) -> None:
     if config.history.copies and "://" not in config.history.copies:
         directories["history.copies"] = Path(config.history.copies)
     for setting, directory in directories.items():
-        if problem := why_unwritable(directory):
+        if problem := explain_unwritable(directory):
             raise ConfigError(f"{setting}: {problem}")
     for setting, address in listen_addresses(config).items():
-        if problem := why_not_here(address):
+        if problem := explain_unbindable(address):
             raise ConfigError(f"cannot bind {setting} {address}: {problem}")
     try:
         import_exporters(config.telemetry)
@@ -142,8 +142,8 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
             is_log_known = True
         except StoreError as error:
             yield Finding(
-                Step.SETTINGS,
-                Outcome.UNTESTED,
+                CheckStep.SETTINGS,
+                CheckOutcome.UNTESTED,
                 f"could not compare the configuration with the event log: {error}",
             )
     check_roots(state, config)
@@ -173,9 +173,9 @@ def _find_runtime_problems(config: ControllerConfig) -> Iterator[Finding]:
             yield _warning(
                 f"{file.setting}: {file.path} is missing", "restore the file or correct the setting"
             )
-    if config.backup.directory and (problem := why_unwritable(Path(config.backup.directory))):
+    if config.backup.directory and (problem := explain_unwritable(Path(config.backup.directory))):
         yield _warning(f"backup.directory: {problem}", "make that user the owner of the directory")
 
 
 def _warning(message: str, remedy: str = "") -> Finding:
-    return Finding(Step.SETTINGS, Outcome.WARNING, message, remedy)
+    return Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, remedy)

@@ -20,7 +20,7 @@ from controller.eventlog.errors import LogError
 from souverix.diagnosis.options import bundle_options, doctor_options, show_and_exit
 from souverix.diagnosis.redaction import Redaction
 from souverix.diagnosis.service import SETTINGS_DIRECTORY
-from souverix.diagnosis.support_bundle import settings_in, write_bundle
+from souverix.diagnosis.support_bundle import read_redacted_settings, write_bundle
 from souverix.settings.options import option
 
 
@@ -116,7 +116,7 @@ def bundle_command(path: Path, out: Path | None, logs: list[str], timeout_s: flo
         bundle_path = write_bundle(
             out,
             redaction,
-            settings=settings_in(path, ControllerConfig, redaction),
+            settings=read_redacted_settings(path, ControllerConfig, redaction),
             status={
                 name: response and MessageToDict(response) for name, response in responses.items()
             },

@@ -17,10 +17,10 @@ from controller.config.sections import ConfigError, ControllerConfig, ParentSect
 from controller.diagnosis.check import StartupCheckResult, check_startup
 from controller.eventlog.errors import LogError
 from controller.replica.configured_log import external_log_exists
-from souverix.diagnosis.findings import Finding, Outcome, Step, first_failure
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding, first_failure
 from souverix.diagnosis.service import Service
 from souverix.diagnosis.steps import Answer, Destination, RouteTest
-from souverix.diagnosis.walk import as_warnings, link_role, walk
+from souverix.diagnosis.walk import as_warnings, check_link_role, diagnose_destination
 from souverix.dial.dialer import Dialer, run_blocking
 from souverix.dial.routes import Route
 from souverix.formatting import enum_field_name
@@ -60,7 +60,7 @@ def load_as_service(path: Path, service: Service) -> tuple[ControllerConfig, Sta
         startup = asyncio.run(check_startup(config))
     identity = config.controller
     message = f"controller {identity.id} of domain {identity.domain}, loaded as user {user}"
-    startup.findings.insert(0, Finding(Step.SETTINGS, Outcome.OK, message))
+    startup.findings.insert(0, Finding(CheckStep.SETTINGS, CheckOutcome.OK, message))
     return config, startup
 
 
@@ -70,7 +70,9 @@ def diagnose(path: Path, service: Service, timeout_s: float) -> ReplicaDiagnosis
         config, startup = load_as_service(path, service)
     except (ConfigError, LogError, OSError) as error:
         remedy = "correct the setting or file, and make sure that the service user can read it"
-        return ReplicaDiagnosis([Finding(Step.SETTINGS, Outcome.FAILED, str(error), remedy)])
+        return ReplicaDiagnosis(
+            [Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), remedy)]
+        )
     diagnosis = ReplicaDiagnosis([*startup.findings, *_test_log(config, timeout_s)])
     diagnosis.findings += _test_ca_key(config, startup, service)
     diagnosis.findings += _test_own_listener(config, startup.tls(), service, timeout_s)
@@ -88,16 +90,18 @@ def _test_log(config: ControllerConfig, timeout_s: float) -> Iterator[Finding]:
         except (LogError, TimeoutError) as error:
             message = str(error) or f"etcd did not respond within {timeout_s:g} s"
             remedy = "restore etcd's quorum, or correct log.endpoints and [log.access]"
-            yield Finding(Step.SERVICE, Outcome.FAILED, message, remedy, "event log")
+            yield Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy, "event log")
         else:
-            yield Finding(Step.SERVICE, Outcome.OK, "etcd is reachable", subject="event log")
+            yield Finding(
+                CheckStep.SERVICE, CheckOutcome.OK, "etcd is reachable", subject="event log"
+            )
 
 
 def _test_ca_key(
     config: ControllerConfig, startup: StartupCheckResult, service: Service
 ) -> Iterator[Finding]:
     """Creates a test signature if the CA key is in a PKCS#11 token."""
-    finding = partial(Finding, Step.SERVICE, subject="CA key")
+    finding = partial(Finding, CheckStep.SERVICE, subject="CA key")
     if (key := startup.pkcs11_key) is not None:
         try:
             with service.as_user():
@@ -107,16 +111,16 @@ def _test_ca_key(
                 "connect the PKCS#11 token, or correct its PIN or ca.key; certificate issuance resumes "
                 "automatically"
             )
-            yield finding(Outcome.FAILED, str(error), remedy)
+            yield finding(CheckOutcome.FAILED, str(error), remedy)
         else:
-            yield finding(Outcome.OK, f"test signature with {key.uri.name} succeeded")
+            yield finding(CheckOutcome.OK, f"test signature with {key.uri.name} succeeded")
     elif config.ca is not None and config.ca.key:
         remedy = (
             "restart the leader with ca.key set; if the warning persists, run `souverixctl get "
             "attention` for the cause"
         )
         yield finding(
-            Outcome.WARNING, "ca.key is set, but the CA key is still stored in a file", remedy
+            CheckOutcome.WARNING, "ca.key is set, but the CA key is still stored in a file", remedy
         )
 
 
@@ -133,28 +137,33 @@ def _test_own_listener(
         check_role=_check_leadership,
     )
     findings = RouteTest(destination, Route(address, address), timeout_s).run().findings
-    if (last := findings[-1]).step is Step.ROUTE and last.outcome is Outcome.FAILED:
+    if (last := findings[-1]).step is CheckStep.ROUTE and last.outcome is CheckOutcome.FAILED:
         start = (
             f"systemctl enable --now {unit}; journalctl --unit {unit}"
             if unit
             else "start the controller"
         )
         message = f"the replica is not running or is still replaying its event log ({last.message})"
-        findings = [Finding(Step.SERVICE, Outcome.FAILED, message, start)]
+        findings = [Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, start)]
     return [replace(finding, subject=f"{destination.name} {address}") for finding in findings]
 
 
 def _check_leadership(answer: Answer) -> Finding:
     if not answer.HasField("standby"):
-        return Finding(Step.ROLE, Outcome.OK, "the replica is the leader")
+        return Finding(CheckStep.ROLE, CheckOutcome.OK, "the replica is the leader")
     if leader := answer.standby.leader_address:
-        return Finding(Step.ROLE, Outcome.OK, f"the replica is a standby; the leader is {leader}")
+        return Finding(
+            CheckStep.ROLE, CheckOutcome.OK, f"the replica is a standby; the leader is {leader}"
+        )
     remedy = (
         "retry in a few seconds; if this persists, check the replica's logs for errors connecting to the "
         "event log"
     )
     return Finding(
-        Step.ROLE, Outcome.FAILED, "the replica is a standby, and no leader is known", remedy
+        CheckStep.ROLE,
+        CheckOutcome.FAILED,
+        "the replica is a standby, and no leader is known",
+        remedy,
     )
 
 
@@ -192,16 +201,19 @@ def _test_parent(
             "from a backup, run `souverixctl get attention --kind child-unknown` against "
             "it to see how to readmit this controller"
         ),
-        check_role=partial(link_role, cure=remedy),
+        check_role=partial(check_link_role, cure=remedy),
     )
-    findings = [*walk(destination, service.environment, timeout_s), _link_finding(link)]
+    findings = [
+        *diagnose_destination(destination, service.environment, timeout_s),
+        _link_finding(link),
+    ]
     failure = first_failure(findings)
     is_unreachable = failure is not None and (failure.is_of_network or failure is findings[-1])
     if is_unreachable and startup.strategy.mode in _INTERMITTENT_MODES:
         message = "this domain's sync mode does not require a permanent link"
         return [
             *as_warnings(findings[:-1]),
-            Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link"),
+            Finding(CheckStep.SERVICE, CheckOutcome.UNTESTED, message, subject="link"),
         ]
     return findings
 
@@ -209,12 +221,12 @@ def _test_parent(
 def _link_finding(link: controller_pb2.Peer | None) -> Finding:
     if link is None:
         message = "only a running leader connects to the parent"
-        return Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link")
+        return Finding(CheckStep.SERVICE, CheckOutcome.UNTESTED, message, subject="link")
     if link.state == controller_pb2.PEER_STATE_DISCONNECTED:
         message = f"not connected to {link.controller}: {link.last_error or 'no response yet'}"
         remedy = (
             "the controller retries automatically; restart it if you have changed its configuration"
         )
-        return Finding(Step.SERVICE, Outcome.FAILED, message, remedy, "link")
+        return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy, "link")
     message = f"the link to {link.controller} is {enum_field_name(link, 'state')}"
-    return Finding(Step.SERVICE, Outcome.OK, message, subject="link")
+    return Finding(CheckStep.SERVICE, CheckOutcome.OK, message, subject="link")

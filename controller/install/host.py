@@ -37,7 +37,7 @@ from controller.replica.continuity import WITNESS_FILE
 from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import controller_id_for_domain
-from souverix.diagnosis.service import Service, why_unwritable
+from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
@@ -248,7 +248,7 @@ class Installation:
         if self.port == self.enrollment_port:
             raise click.UsageError("--port and --enrollment-port must differ")
         for directory in (self.config_dir, self.data_dir, self.backup_dir):
-            if problem := why_unwritable(directory):
+            if problem := explain_unwritable(directory):
                 raise click.ClickException(
                     f"cannot write {directory}: {problem}. Run this command as root, or choose other directories "
                     "with --config-dir, --data-root and --backup-dir. To try Souverix without root, run "

@@ -38,7 +38,7 @@ from controller.replica.blobs import BlobStoreError
 from controller.replica.configured_log import open_store
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
-from souverix.diagnosis.service import why_unwritable
+from souverix.diagnosis.service import explain_unwritable
 from souverix.formats.backup.layout import (
     FILES,
     MEMBERSHIP,
@@ -243,7 +243,7 @@ def check_key_possession(ca: Authority, files: dict[str, bytes], recipient: byte
 def _write_data(reader: BackupReader, files: dict[str, bytes], config: ControllerConfig) -> None:
     """Restores the replica's data. Raises `JoinRefused` if a configured directory or etcd cluster is unusable."""
     for directory in (config.archive_directory, config.blob_directory):
-        if problem := why_unwritable(directory):
+        if problem := explain_unwritable(directory):
             raise JoinRefused(
                 f"cannot use data directory {directory}: {problem}; create it with that user as the "
                 "owner and rerun this command"
@@ -313,7 +313,7 @@ def write_referenced_files(
         if setting not in files or path.exists():
             continue
         with as_service_user():
-            if not why_unwritable(path.parent):
+            if not explain_unwritable(path.parent):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 write_file(path, files[setting], private=file.is_secret)
                 continue

@@ -44,7 +44,7 @@ from controller.install.host import (
     write_to_config_dir,
 )
 from controller.replica.data_format import check_data_format
-from souverix.diagnosis.service import Service, why_unwritable
+from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.formats.backup.layout import FILES
 from souverix.formats.backup.reader import BackupReader
 from souverix.trust.durable_files import write_durably
@@ -94,7 +94,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
             writable_files = [
                 candidate
                 for candidate in referenced_files
-                if not (is_root and why_unwritable(candidate.path.parent))
+                if not (is_root and explain_unwritable(candidate.path.parent))
             ]
             restored = asyncio.run(restore(reader, config, progress, writable_files))
         members = takewhile(lambda member: member.name.startswith(FILES), reader.members())
@@ -150,7 +150,7 @@ def _prepare_directories(config: ControllerConfig, service: Service) -> None:
             make_service_directory(data_dir, service.user_id)
     with service.as_user():
         for directory in (data_dir, config.archive_directory, config.blob_directory):
-            if problem := why_unwritable(directory):
+            if problem := explain_unwritable(directory):
                 raise RestoreRefused(
                     f"cannot use data directory {directory}: {problem}; create it with that user as "
                     "the owner and rerun this command"

@@ -38,7 +38,7 @@ from souverix.cli.requests import (
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, Refused
-from souverix.formatting import whole_numbers
+from souverix.formatting import normalize_numbers
 from souverix.settings.options import Decorator, combined
 
 #: A server-computed field inside otherwise writable messages.
@@ -139,7 +139,7 @@ class Resource:
         declared = self.message()
         FieldMask(paths=[*also, *self.writable]).MergeMessage(resource, declared)
         return {
-            part: value for part, value in whole_numbers(as_document(declared)).items() if value
+            part: value for part, value in normalize_numbers(as_document(declared)).items() if value
         }
 
     def creation(self, resource: Any) -> Any:

@@ -45,7 +45,7 @@ FIRST_PAGE_SIZE_S = 250
 # Target time per page, in addition to the handshake duration. Kept short because a disconnect loses the whole page.
 PAGE_S = 5.0
 # Maximum payload chunk size.
-MAX_PIECE_BYTES = 512 * 1024
+MAX_CHUNK_BYTES = 512 * 1024
 # Timeout for a reply whose headers have arrived. It matters only if a controller sends its staleness header and then
 # hangs, because keepalive pings detect a dead link.
 MAX_REPLY_S = 3600.0
@@ -156,37 +156,40 @@ class AsyncClient:
         watch relists the current state and reports items that have disappeared as `deleted`. `opened` is called before
         each stream is opened.
         """
-        sent = _copy(request)
+        watch_request = _copy(request)
         deadline_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
         failures, items = 0, _WatchedItems()
         while True:
-            if not _resume_token(sent):
+            if not _resume_token(watch_request):
                 items.start_listing()
-            left_s = None if limit_s is None else deadline_s - time.monotonic()
+            remaining_s = None if limit_s is None else deadline_s - time.monotonic()
             opened()
             try:
-                async with aclosing(self._replies(sent, left_s)) as replies:
+                async with aclosing(self._replies(watch_request, remaining_s)) as replies:
                     async for reply in replies:
                         failures = 0
                         for deletion in items.update(reply):
                             yield deletion
                         if token := _resume_token(reply):
-                            sent.resume_token = token
+                            watch_request.resume_token = token
                         yield reply
                 raise Refused(
-                    StatusCode.UNAVAILABLE, "the stream ended", type(sent).__name__, self.address
+                    StatusCode.UNAVAILABLE,
+                    "the stream ended",
+                    type(watch_request).__name__,
+                    self.address,
                 )
-            except Refused as refused:
+            except Refused as error:
                 if time.monotonic() >= deadline_s:
                     return
                 failures += 1
-                resume_token = _resume_token(sent)
-                if refused.code is StatusCode.OUT_OF_RANGE and resume_token:
-                    sent.resume_token = resume_token = ""  # The resume token has expired.
-                elif refused.code not in _RESUMABLE_CODES or failures >= MAX_EMPTY_STREAMS:
+                resume_token = _resume_token(watch_request)
+                if error.code is StatusCode.OUT_OF_RANGE and resume_token:
+                    watch_request.resume_token = resume_token = ""  # The resume token has expired.
+                elif error.code not in _RESUMABLE_CODES or failures >= MAX_EMPTY_STREAMS:
                     raise
-                then = "continuing" if resume_token else "restarting and may have missed changes"
-                self._note(f"{refused.address}: {refused.message}; the watch is {then}")
+                action = "resuming" if resume_token else "restarting and may have missed changes"
+                self._note(f"{error.address}: {error.message}; the watch is {action}")
             await awaited(self._sleep(INITIAL_BACKOFF_S))
 
     async def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
@@ -198,7 +201,7 @@ class AsyncClient:
             Refused: If an RPC fails.
             ClientError: If the controller repeats a page token.
         """
-        sent = _copy(request)
+        page_request = _copy(request)
         merged: Any = None
         count = size = 0
 
@@ -208,25 +211,27 @@ class AsyncClient:
             request.page_size = min(size, limit - count) if limit else size
 
         while merged is None or (merged.next_page_token and (not limit or count < limit)):
-            began_s = time.monotonic()
-            (page,) = [reply async for reply in self._replies(sent, None, is_unary=True, fit=fit)]
-            took_s = max(time.monotonic() - began_s, 0.001)
-            size = int(size * min(max((PAGE_S + self.handshake_s) / took_s, 0.5), 2)) + 1
-            if page.next_page_token and page.next_page_token == sent.page_token:
+            start_s = time.monotonic()
+            (page,) = [
+                reply async for reply in self._replies(page_request, None, is_unary=True, fit=fit)
+            ]
+            elapsed_s = max(time.monotonic() - start_s, 0.001)
+            size = int(size * min(max((PAGE_S + self.handshake_s) / elapsed_s, 0.5), 2)) + 1
+            if page.next_page_token and page.next_page_token == page_request.page_token:
                 raise ClientError(
                     "failed to fetch the complete list: the controller returned the same page token twice"
                 )
-            sent.page_token = page.next_page_token
+            page_request.page_token = page.next_page_token
             if merged is None:
                 merged = page
             else:
-                _add_page(merged, page)
-            items = next(field.name for field in page.DESCRIPTOR.fields if field.is_repeated)
-            count = len(getattr(merged, items))
+                _merge_page(merged, page)
+            items_field = next(field.name for field in page.DESCRIPTOR.fields if field.is_repeated)
+            count = len(getattr(merged, items_field))
         if merged.next_page_token:
             self._note(f"showing only the first {count} results; set `limit` to 0 to show all")
-        found: T = merged
-        return found
+        result: T = merged
+        return result
 
     async def command(self, request: command_pb2.IssueCommandRequest) -> AsyncCommand:
         """Issues a command to nodes. Raises Refused."""
@@ -248,68 +253,74 @@ class AsyncClient:
         if callable(request):
             async with aclosing(_iterate(request())) as requests:
                 sample = await anext(requests)
-        method, _ = _method_of(sample.DESCRIPTOR)
+        method, _ = _find_method(sample.DESCRIPTOR)
         if getattr(request, "request_id", None) == "":
             request = _copy(request)
             request.request_id = uuid.uuid4().hex
         request_id = getattr(request, "request_id", "")
-        end_s = time.monotonic() + (math.inf if limit_s is None else limit_s)
-        failed_s, rounds, timed_out = math.inf, 0, False
-        ambiguous: Refused | None = None
-        left: tuple[Route, str] | None = None
+        deadline_s = time.monotonic() + (math.inf if limit_s is None else limit_s)
+        first_failure_s, rounds, timed_out = math.inf, 0, False
+        ambiguous_error: Refused | None = None
+        failed_route: tuple[Route, str] | None = None
         while True:
-            began_s, answered, has_other = time.monotonic(), False, False
+            start_s, has_replied, has_other_route = time.monotonic(), False, False
             unreachable: Unreachable | None = None
             metadata = self.context.metadata()
             try:
-                async with self._connections.use(end_s - began_s) as connection:
-                    if left is not None and left[0] != connection.route:
-                        self._note(f"{left[0]}: {left[1]}; trying {connection.route}")
+                async with self._connections.use(deadline_s - start_s) as connection:
+                    if failed_route is not None and failed_route[0] != connection.route:
+                        self._note(
+                            f"{failed_route[0]}: {failed_route[1]}; trying {connection.route}"
+                        )
                     fit(request, connection.handshake_s)
-                    attempt = self._attempt(connection, sample, request, metadata, end_s, is_unary)
+                    attempt = self._attempt(
+                        connection, sample, request, metadata, deadline_s, is_unary
+                    )
                     async with aclosing(attempt):
                         async for reply in attempt:
-                            answered = True
+                            has_replied = True
                             yield reply
                 return
             except Unreachable as error:
-                unreachable, refused = error, Refused.of(error, method, self.address)
+                unreachable, last_error = error, Refused.of(error, method, self.address)
             except Refused as error:
-                refused, is_late = error, error.code is StatusCode.DEADLINE_EXCEEDED
-                if refused.outcome_unknown and _is_write(sample):
-                    ambiguous = refused
-                if answered or not (is_late or refused.is_retryable_elsewhere):
+                last_error, is_timeout = error, error.code is StatusCode.DEADLINE_EXCEEDED
+                if last_error.outcome_unknown and _is_write(sample):
+                    ambiguous_error = last_error
+                if has_replied or not (is_timeout or last_error.is_retryable_elsewhere):
                     break
-                if is_late and not is_unary:
+                if is_timeout and not is_unary:
                     break
-                left = (connection.route, refused.reason or refused.code.name)
-                hint = refused.metadata.get("leader_address", "")
-                has_other = self._connections.leave(connection, hint)
+                failed_route = (connection.route, last_error.reason or last_error.code.name)
+                hint = last_error.metadata.get("leader_address", "")
+                has_other_route = self._connections.leave(connection, hint)
                 # Retry a timed-out write once. If it was applied, the controller returns the original result.
-                if is_late and (timed_out or not request_id):
+                if is_timeout and (timed_out or not request_id):
                     break
-                timed_out |= is_late
+                timed_out |= is_timeout
             # The retry period starts at the first failure. Time spent in a connection timeout counts towards it.
-            is_silent = unreachable is not None and unreachable.timed_out
-            failed_s = min(failed_s, began_s if is_silent else time.monotonic())
-            if not has_other:
+            is_connect_timeout = unreachable is not None and unreachable.timed_out
+            first_failure_s = min(
+                first_failure_s, start_s if is_connect_timeout else time.monotonic()
+            )
+            if not has_other_route:
                 rounds += 1
-                if not await self._pause(refused, rounds, failed_s, end_s):
+                if not await self._pause(last_error, rounds, first_failure_s, deadline_s):
                     break
         if unreachable is not None and not unreachable.timed_out:
-            advice = await self._connections.advice(unreachable, time.monotonic() - began_s)
-            refused.next_step = advice or refused.next_step
+            advice = await self._connections.advice(unreachable, time.monotonic() - start_s)
+            last_error.next_step = advice or last_error.next_step
         # A rejected retry proves nothing about an earlier attempt: permissions and load are checked before the request
         # ID, and a new leader does not know which writes its predecessor forwarded.
-        refused.outcome_unknown = ambiguous is not None
-        if ambiguous is not None:
-            refused = ambiguous if refused.is_retryable_elsewhere else refused
-            refused.next_step += "; the write may or may not have been applied: " + (
+        last_error.outcome_unknown = ambiguous_error is not None
+        if ambiguous_error is not None:
+            last_error = ambiguous_error if last_error.is_retryable_elsewhere else last_error
+            last_error.next_step += "; the write may or may not have been applied: " + (
                 f"retry with `request_id` {request_id} to apply it at most once"
                 if request_id
                 else "check the current state before retrying"
             )
-        raise refused
+        raise last_error
 
     async def _attempt(
         self,
@@ -317,33 +328,33 @@ class AsyncClient:
         sample: Message,
         request: Any,
         metadata: Any,
-        end_s: float,
+        deadline_s: float,
         is_unary: bool,
     ) -> AsyncGenerator[Any, None]:
         """Makes one RPC attempt and yields its replies. The type of `sample` selects the method. Raises Refused."""
         address, handshake_s = connection.route.address, connection.handshake_s
-        method, reply_type = _method_of(sample.DESCRIPTOR)
-        limit_s = None if end_s == math.inf else end_s - time.monotonic()
-        begins_within_s = None
+        method, reply_type = _find_method(sample.DESCRIPTOR)
+        limit_s = None if deadline_s == math.inf else deadline_s - time.monotonic()
+        header_timeout_s = None
         if is_unary and not callable(request):
             # A write's reply is about as large as its request, so the whole RPC gets a deadline, which also limits the
             # controller's wait for durability. A read's reply can be any size, so the timeout covers only its headers.
             limit_s = self.context.timeout_s + transit_s(handshake_s, 2 * request.ByteSize())
             if not hasattr(request, "request_id"):
-                begins_within_s, limit_s = limit_s, max(limit_s, MAX_REPLY_S)
+                header_timeout_s, limit_s = limit_s, max(limit_s, MAX_REPLY_S)
         if getattr(request, "chunk_bytes", None) == 0:
             request = _copy(request)
-            request.chunk_bytes = chunk_bytes(handshake_s, MAX_PIECE_BYTES)
+            request.chunk_bytes = chunk_bytes(handshake_s, MAX_CHUNK_BYTES)
         # On the wire, a single message is a stream of length one, so all methods can be called in the same way.
         kind = "stream_stream" if callable(request) else "unary_stream"
         start = getattr(connection.channel, kind)(
             method, type(sample).SerializeToString, reply_type.FromString
         )
-        sent = request() if callable(request) else request
-        call = start(sent, timeout=limit_s, metadata=metadata)
+        payload = request() if callable(request) else request
+        call = start(payload, timeout=limit_s, metadata=metadata)
         replies, is_first = _iterate(call), True
         try:
-            if begins_within_s is not None and not await self._begins(call, begins_within_s):
+            if header_timeout_s is not None and not await self._begins(call, header_timeout_s):
                 raise Refused(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", method, address)
             async for reply in replies:
                 if is_first:
@@ -357,7 +368,7 @@ class AsyncClient:
             await replies.aclose()
 
     async def _begins(self, call: Any, limit_s: float) -> bool:
-        """Waits for the headers of a reply, which come before its first byte. Returns False if the time is up."""
+        """Waits for the response headers. Returns False on timeout."""
         try:
             async with asyncio.timeout(limit_s):
                 await call.initial_metadata()
@@ -365,20 +376,22 @@ class AsyncClient:
             return False
         return True
 
-    async def _pause(self, refused: Refused, rounds: int, failed_s: float, end_s: float) -> bool:
-        """Waits after a round in which all routes have failed. Returns False if it is too late for another."""
+    async def _pause(
+        self, error: Refused, rounds: int, first_failure_s: float, deadline_s: float
+    ) -> bool:
+        """Sleeps after all routes have failed. Returns False, without sleeping, if there is no time left to retry."""
         backoff_s = min(INITIAL_BACKOFF_S * 2 ** min(rounds - 1, 8), MAX_BACKOFF_S)
-        backoff_s = max(backoff_s, min(refused.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
+        backoff_s = max(backoff_s, min(error.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
         retry_for_s = self.context.retry_for_s
-        if retry_for_s and not refused.reason:
+        if retry_for_s and not error.reason:
             retry_for_s += RETRY_FOR_HANDSHAKES * self.handshake_s
-        if time.monotonic() + backoff_s > min(failed_s + retry_for_s, end_s):
+        if time.monotonic() + backoff_s > min(first_failure_s + retry_for_s, deadline_s):
             return False
         await awaited(self._sleep(backoff_s))
         return True
 
     def _note_if_stale(self, address: str, metadata: Any) -> None:
-        """Tells the user, once for each address, if an answer may be old."""
+        """Tells the user if a reply may be stale, at most once per address."""
         fields = dict(metadata or ())
         as_of = fields.get("souverix-as-of")
         if as_of is not None and address not in self._stale_addresses:
@@ -386,16 +399,16 @@ class AsyncClient:
             cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
             if domains := fields.get("souverix-as-of-domains"):
                 cause += f" (affects {domains})"
-            age = "a domain was never heard of" if as_of.startswith("1970-") else f"as of {as_of}"
+            age = "a domain has never synced" if as_of.startswith("1970-") else f"as of {as_of}"
             self._note(f"may be stale ({age}): {cause}")
 
 
 class _WatchedItems:
-    """The items that a watch has yielded, from which it infers the deletions that it missed before listing again."""
+    """Tracks the items that a watch has yielded, to detect missed deletions after a relist."""
 
     def __init__(self) -> None:
         self._names: set[str] = set()
-        #: Items of earlier streams that the current listing has not repeated yet.
+        #: Items from earlier streams that have not appeared in the current listing yet.
         self._unconfirmed: set[str] = set()
 
     def start_listing(self) -> None:
@@ -417,7 +430,7 @@ class _WatchedItems:
 
 
 class AsyncCommand:
-    """A command that was issued. `state` is its last known state."""
+    """A handle to an issued command. `state` is its last known state."""
 
     def __init__(self, client: AsyncClient, state: command_pb2.Command) -> None:
         self._client = client
@@ -428,30 +441,31 @@ class AsyncCommand:
 
         If a delivery is indeterminate, waits for the node's late result until the command expires.
         """
-        finished: set[str] = set()
+        finished_nodes: set[str] = set()
         request = command_pb2.WatchDeliveriesRequest(name=self.state.name)
         async with aclosing(self._client.watch(request, limit_s)) as steps:
             async for step in steps:
-                finished.discard(step.changed.node)
+                finished_nodes.discard(step.changed.node)
                 if step.changed.state > command_pb2.DELIVERY_STATE_DISPATCHED:
-                    finished.add(step.changed.node)
-                if len(finished) >= self.state.target_count and not step.awaits_late_results:
-                    get = command_pb2.GetCommandRequest(name=self.state.name)
-                    self.state = (await self._client.call(get)).command
+                    finished_nodes.add(step.changed.node)
+                if len(finished_nodes) >= self.state.target_count and not step.awaits_late_results:
+                    get_request = command_pb2.GetCommandRequest(name=self.state.name)
+                    self.state = (await self._client.call(get_request)).command
                     return self.state
         raise WaitedTooLong(
-            f"{self.state.name} is not finished after {limit_s} s", "it continues: wait again"
+            f"timed out waiting for {self.state.name} after {limit_s} s",
+            "the command was not cancelled; wait again to get its result",
         )
 
 
 @cache
-def _method_of(descriptor: Any) -> tuple[str, type[Message]]:
-    """Returns the method that takes this request, and its type of replies. No other method takes the request."""
+def _find_method(descriptor: Any) -> tuple[str, type[Message]]:
+    """Returns the method path and reply type for a request type. Each request type belongs to exactly one method."""
     for service in descriptor.file.services_by_name.values():
         for method in service.methods:
             if method.input_type == descriptor:
                 return f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type)
-    raise TypeError(f"no method takes {descriptor.full_name}")
+    raise TypeError(f"{descriptor.full_name} is not the request type of any RPC")
 
 
 def _is_write(request: Any) -> bool:
@@ -463,13 +477,13 @@ def _is_write(request: Any) -> bool:
 
 
 def _resume_token(reply: Any) -> str:
-    """Returns the token in the reply or in its bookmark, or ""."""
+    """Returns the resume token of a reply or its bookmark, or an empty string."""
     bookmark = getattr(reply, "bookmark", None)
     return getattr(reply, "resume_token", "") or getattr(bookmark, "resume_token", "")
 
 
-def _add_page(merged: Any, page: Any) -> None:
-    """Appends the lists of a page. What is about the whole answer is replaced: a merge would repeat its lists."""
+def _merge_page(merged: Any, page: Any) -> None:
+    """Appends a page's items to `merged`. Other fields are replaced, because merging would duplicate nested lists."""
     for field, _ in page.ListFields():
         if not field.is_repeated or field.full_name in _ON_EACH_PAGE:
             merged.ClearField(field.name)
@@ -478,13 +492,13 @@ def _add_page(merged: Any, page: Any) -> None:
 
 
 def _copy(request: Any) -> Any:
-    sent = type(request)()
-    sent.CopyFrom(request)
-    return sent
+    copy = type(request)()
+    copy.CopyFrom(request)
+    return copy
 
 
 async def _iterate(call: Any) -> AsyncGenerator[Any, None]:
-    """Yields the requests or the replies of a call, whether they are asynchronous or not."""
+    """Adapts a synchronous or asynchronous message iterator to an async generator."""
     if isinstance(call, AsyncIterable):
         async for reply in call:
             yield reply

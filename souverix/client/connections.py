@@ -1,4 +1,4 @@
-"""The connection that the calls of one client share, and the advice if there is none."""
+"""Manages the connection that a client's RPCs share, and diagnoses connection failures."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from souverix.dial.validity import OUR_CERTIFICATE
 
 # A page of 1000 nodes with their inventories is a few MiB.
 MAX_REPLY_BYTES = 32 * 1024 * 1024
-# Time limit for connecting, in seconds: ten round trips over a bad satellite link. A short `timeout_s` replaces it.
+# Allows ten round trips over a poor satellite link. A `timeout_s` below its default is used instead.
 CONNECT_TIMEOUT_S = 60.0
-# Enough for a near listener to answer; advice is not worth a longer wait.
+# Enough for a nearby server to respond. A troubleshooting hint does not justify a longer wait.
 PROBE_TIMEOUT_S = 2.0
 
 _OPTIONS = (
     ("grpc.max_receive_message_length", MAX_REPLY_BYTES),
-    # Detects a dead peer during a watch without changes, and in the middle of a reply.
+    # Detects a dead peer during an idle watch or in the middle of a reply.
     ("grpc.keepalive_time_ms", 30_000),
 )
 
@@ -42,7 +42,7 @@ class _Tls:
 
 
 class Connections:
-    """Gives each call the present connection. One that was replaced stays open until its last call ends.
+    """Provides the current connection to each RPC. A replaced connection stays open until its last RPC ends.
 
     Raises `BadInput` if the context is invalid.
     """
@@ -55,9 +55,9 @@ class Connections:
             chain_pem = Path(chain).read_bytes() if chain else None
             self._tls = _Tls(credentials, context.server_name or None, chain_pem)
         self._addresses = context.addresses()
-        #: The address that was connected last; before that, the first.
+        #: The most recently connected address, or initially the first configured address.
         self.address = self._addresses[0]
-        #: How long the last handshake took, in seconds. 0 before the first.
+        #: The duration of the last handshake, or 0 before the first connection.
         self.handshake_s = 0.0
         is_short = context.timeout_s < DEFAULT_TIMEOUT_S
         self._timeout_s = (
@@ -73,11 +73,11 @@ class Connections:
 
     @asynccontextmanager
     async def use(self, limit_s: float) -> AsyncIterator[Connection]:
-        """Lends the connection to a call, and first dials for at most `limit_s` if needed. Raises `Unreachable`."""
+        """Yields the current connection, connecting within `limit_s` seconds if needed. Raises `Unreachable`."""
         async with self._lock:
             if self._current is None or not self._current.is_ready():
                 self._current = None
-                for unused in [each for each, calls in self._calls.items() if not calls]:
+                for unused in [candidate for candidate, calls in self._calls.items() if not calls]:
                     del self._calls[unused]
                     await unused.close()
                 timeout_s = min(limit_s, self._timeout_s)
@@ -92,9 +92,12 @@ class Connections:
                 self._calls[connection] -= 1
 
     def leave(self, connection: Connection, hint: str) -> bool:
-        """Makes the next call go elsewhere. Returns whether a route is left that should be tried without a pause."""
+        """Stops using a connection. Returns whether another route can be tried immediately.
+
+        `hint` is the leader address that the server reported, if any.
+        """
         if connection is not self._current:
-            return True  # Another call has moved on meanwhile.
+            return True  # Another RPC has already switched connections.
         self._current = None
         return self._dialer.refused(connection.route, hint)
 
@@ -105,39 +108,41 @@ class Connections:
         while self._calls:
             await self._calls.popitem()[0].close()
 
-    async def advice(self, failure: Unreachable, took_s: float) -> str:
-        """Returns advice after connecting has failed in `took_s`, or "".
+    async def advice(self, failure: Unreachable, elapsed_s: float) -> str:
+        """Returns a troubleshooting hint for a failed connection attempt, or an empty string.
 
-        To find out what listens there, it makes one TLS handshake without certificate checks, and sends no data.
+        Probes the server with one unverified TLS handshake, over which no data is sent. The probe's timeout is based on
+        `elapsed_s`, the duration of the failed attempt.
         """
         if any(cause.startswith(DENIED_BY_PROXY) for cause in failure.causes.values()):
-            return "correct https_proxy or the proxy's rules; no_proxy names the hosts that need no proxy"
+            return "check https_proxy and the proxy's access rules, or add the host to no_proxy"
         if any(cause.startswith(OUR_CERTIFICATE) for cause in failure.causes.values()):
-            return "if this host's clock is right, ask an administrator for a new certificate"
+            return "if this host's clock is correct, ask an administrator for a new certificate"
         if any(cause.endswith(BY_THIS_CLOCK) for cause in failure.causes.values()):
-            return "if this host's clock is right, the controller needs a new certificate"
+            return "if this host's clock is correct, the controller needs a new certificate"
         try:
             async with Dialer(is_blocking=self._is_blocking) as dialer:
-                timeout_s = PROBE_TIMEOUT_S + 2 * took_s
+                timeout_s = PROBE_TIMEOUT_S + 2 * elapsed_s
                 route, _ = await dialer.certificate(self._addresses, timeout_s)
         except Unreachable as error:
-            plain = [route for route, cause in error.causes.items() if cause == NO_TLS]
-            if plain and self._tls:
-                return f"{plain[0]} does not use TLS: remove `tls` and the other TLS options"
+            plaintext_routes = [route for route, cause in error.causes.items() if cause == NO_TLS]
+            if plaintext_routes and self._tls:
+                return f"{plaintext_routes[0]} does not use TLS: remove `tls` and the other TLS options"
             return ""
         if self._tls:
             return (
-                f"{route} uses TLS, but one side may not accept the other's certificate: `souverixctl doctor`"
-                " finds out which; if the controller has another name than the address, give `server_name`"
+                f"{route} uses TLS, but certificate verification may have failed; run `souverixctl "
+                "doctor` for details, and set `server_name` if the controller's name differs from "
+                "its address"
             )
         return (
-            f"{route} uses TLS: prove your identity with `tls`, or with `token_file` and `ca` at the controller's"
-            " listen.user_address"
+            f"{route} requires TLS; authenticate with `tls`, or use `token_file` and `ca` with the "
+            "controller's listen.user_address"
         )
 
 
 class _ThreadLock:
-    """A lock for coroutines that never wait for an event loop, and may run in several threads."""
+    """A thread lock with an async interface, for coroutines that run without an event loop."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -1,6 +1,6 @@
-"""The errors of the client, and the conversion of a gRPC status into one of them.
+"""Client errors, and their conversion from gRPC statuses.
 
-In messages, a word between backticks is a field of `Context` or of the request.
+In error messages, a word in backticks refers to a `Context` field or a request field.
 """
 
 from __future__ import annotations
@@ -20,43 +20,54 @@ POLICIES_NOT_CURRENT = "POLICIES_NOT_CURRENT"
 TUNNEL_FAILED = "TUNNEL_FAILED"
 
 _DETAILS_KEY = "grpc-status-details-bin"
-_REPEAT_LATER = "the message names the cause; repeat later"
-# Advice if the controller's answer contains no next step, by status and by reason.
+_RETRY_LATER = "retry later"
+# Default hints by status code and error reason, used if the controller sends none. An empty string means no hint.
 _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
-    "SEVERITY_LIMIT_EXCEEDED": "take a fixed release, or accept the risk with `souverixctl create exemption`",
-    grpc.StatusCode.INVALID_ARGUMENT: "correct the input",
-    grpc.StatusCode.NOT_FOUND: "`souverixctl get …` lists what this controller knows; recent writes at other"
-    " controllers may not have arrived here yet",
-    grpc.StatusCode.ALREADY_EXISTS: "choose another id, or change the existing resource",
-    grpc.StatusCode.ABORTED: "read the resource again to get its new `etag`, then repeat",
-    grpc.StatusCode.FAILED_PRECONDITION: "meet the condition that the message names, then repeat; if it is about the"
-    " master-of-record, see `souverixctl get authority`",
-    grpc.StatusCode.PERMISSION_DENIED: "the message says what is missing; `souverixctl auth whoami` shows your"
-    " identity and your roles at the controller",
-    grpc.StatusCode.UNAUTHENTICATED: "prove your identity with `tls` or `token_file`; without TLS, on the"
-    " controller's host, `principal` is enough",
-    grpc.StatusCode.RESOURCE_EXHAUSTED: "repeat later",
-    grpc.StatusCode.UNAVAILABLE: "check that a controller listens at this address; `server` accepts several"
-    " addresses, separated by commas",
-    grpc.StatusCode.DEADLINE_EXCEEDED: "repeat with a longer `timeout_s`",
-    grpc.StatusCode.UNIMPLEMENTED: "this controller is of an earlier release, or does not serve this: compare the"
-    " versions in `souverixctl --version` and `souverixctl federation status`",
-    "CERTIFICATE_AUTHORITY_WITHDRAWN": "ask a fleet-admin for a token, and give it to `souverixctl auth join`",
-    "DOMAIN_OUT_OF_SCOPE": "use `server` to ask that domain's own controller, or one above it",
-    "HISTORY_UNAVAILABLE": "choose a later time; `souverixctl get audit` lists earlier decisions",
-    "LINK_DOWN": "repeat when the link is up again (see `souverixctl federation status`), or use `server` to ask the"
-    " controller on the other side of the link",
-    "NOT_CURRENT": "`souverixctl federation status` shows what is out of reach; use `server` to ask the domain's own"
-    " controller, or remove `current`",
-    POLICIES_NOT_CURRENT: "`souverixctl federation status` shows what is out of reach; remove `current` to get an"
-    " answer based on the policies that are known here",
+    "SEVERITY_LIMIT_EXCEEDED": "use a release with the fix, or accept the risk with `souverixctl create exemption`",
+    grpc.StatusCode.INVALID_ARGUMENT: "",
+    grpc.StatusCode.NOT_FOUND: (
+        "check the name with `souverixctl get …`; a resource that was just created at another controller "
+        "may not have synced yet"
+    ),
+    grpc.StatusCode.ALREADY_EXISTS: "choose a different ID, or update the existing resource",
+    grpc.StatusCode.ABORTED: "fetch the resource again and retry with its new `etag`",
+    grpc.StatusCode.FAILED_PRECONDITION: "",
+    grpc.StatusCode.PERMISSION_DENIED: "check your identity and roles with `souverixctl auth whoami`",
+    grpc.StatusCode.UNAUTHENTICATED: (
+        "authenticate with `tls` or `token_file`; for a local connection without TLS, set `principal`"
+    ),
+    grpc.StatusCode.RESOURCE_EXHAUSTED: "retry later",
+    grpc.StatusCode.UNAVAILABLE: (
+        "check that a controller is listening on this address; `server` accepts multiple comma-separated "
+        "addresses"
+    ),
+    grpc.StatusCode.DEADLINE_EXCEEDED: "retry with a longer `timeout_s`",
+    grpc.StatusCode.UNIMPLEMENTED: (
+        "the controller may be too old to support this request; compare `souverixctl --version` with "
+        "`souverixctl federation status`"
+    ),
+    "CERTIFICATE_AUTHORITY_WITHDRAWN": "ask a fleet-admin for a join token and pass it to `souverixctl auth join`",
+    "DOMAIN_OUT_OF_SCOPE": "use `server` to connect to that domain's controller or one of its ancestors",
+    "HISTORY_UNAVAILABLE": "choose a later time, or use `souverixctl get audit` to see earlier changes",
+    "LINK_DOWN": (
+        "retry when the link is back up (see `souverixctl federation status`), or use `server` to "
+        "connect to the controller on the other side of the link"
+    ),
+    "NOT_CURRENT": (
+        "use `server` to connect to the domain's own controller, or remove `current`; `souverixctl "
+        "federation status` shows which controllers are unreachable"
+    ),
+    POLICIES_NOT_CURRENT: (
+        "remove `current` to use the last known policies; `souverixctl federation status` shows which "
+        "controllers are unreachable"
+    ),
 }
 
 
 class ClientError(Exception):
-    """An error with its cause. `next_step` is advice, or empty if the message is enough."""
+    """The base class for client errors. `next_step` is an optional hint on how to fix the problem."""
 
-    #: True if a write may have been committed although the call failed, by its last attempt or by an earlier one.
+    #: Whether any attempt of the failed write may nevertheless have been committed.
     outcome_unknown = False
 
     def __init__(self, message: str, next_step: str = "") -> None:
@@ -74,7 +85,7 @@ class WaitedTooLong(ClientError):
 
 
 class Refused(ClientError):
-    """A call ended with a gRPC status other than OK. `details` is the status with its google.rpc details, encoded."""
+    """An RPC failed with a non-OK gRPC status. `details` is the serialized `google.rpc.Status`."""
 
     def __init__(
         self, code: grpc.StatusCode, message: str, method: str, address: str, details: bytes = b""
@@ -84,22 +95,22 @@ class Refused(ClientError):
         self.address = address
         #: The machine-readable reason, such as "ETAG_MISMATCH", or empty.
         self.reason = ""
-        #: What the controller says about the reason.
+        #: Additional details from the controller's `ErrorInfo`.
         self.metadata: dict[str, str] = {}
-        #: Invalid fields of the request, each as "field: description", unless the message says the same.
+        #: Invalid request fields as "field: description", excluding any that the message already describes.
         self.violations: list[str] = []
         self.retry_after_s: float | None = None
-        with suppress(DecodeError):  # The status itself is enough.
+        with suppress(DecodeError):  # The code and message are still usable without the details.
             self._read(status_pb2.Status.FromString(details))
         self.outcome_unknown = _may_have_succeeded(code, self.reason)
         advice = _NEXT_STEPS.get(self.reason) or _NEXT_STEPS.get(code, "see the controller's log")
         if code is grpc.StatusCode.UNAVAILABLE and self.reason not in _NEXT_STEPS and self.reason:
-            advice = _REPEAT_LATER  # A controller answered, so the address is correct.
+            advice = _RETRY_LATER  # A controller responded, so the address is correct.
         super().__init__(message or "no message", self.metadata.pop("next_step", "") or advice)
 
     @classmethod
     def of(cls, error: Any, method: str, address: str) -> Refused:
-        """Converts the error of a gRPC call."""
+        """Creates an instance from a gRPC error."""
         details = dict(error.trailing_metadata() or ()).get(_DETAILS_KEY, b"")
         return cls(error.code(), error.details() or "", method, address, details)
 
@@ -112,17 +123,17 @@ class Refused(ClientError):
                 self.reason, self.metadata = info.reason, dict(info.metadata)
             elif detail.Unpack(request):
                 self.violations += [
-                    f"{each.field}: {each.description}"
-                    for each in request.field_violations
-                    # A description often repeats the message, or its beginning.
-                    if not status.message.startswith(each.description)
+                    f"{violation.field}: {violation.description}"
+                    for violation in request.field_violations
+                    # A description often repeats the start of the message.
+                    if not status.message.startswith(violation.description)
                 ]
             elif detail.Unpack(retry):
                 self.retry_after_s = retry.retry_delay.ToMicroseconds() / 1e6
 
     @property
     def is_retryable_elsewhere(self) -> bool:
-        """True if another replica may answer."""
+        """Whether the request may succeed on another replica."""
         if self.reason in (POLICIES_NOT_CURRENT, TUNNEL_FAILED):
             return False
         return self.code is grpc.StatusCode.UNAVAILABLE or self.reason == NOT_LEADER

@@ -1,4 +1,4 @@
-"""What calls tell the audit log about themselves: why they are made, and by which program."""
+"""Attaches an audit reason and a client name to RPCs."""
 
 from __future__ import annotations
 
@@ -10,28 +10,29 @@ from urllib.parse import quote
 
 from souverix.client.errors import BadInput
 
-#: Longest reason. Encoded, it must fit into the 8 KiB of a call's metadata, beside a token.
+#: After percent-encoding, the reason and a token must fit in gRPC's 8 KiB metadata limit.
 MAX_REASON_BYTES = 1024
 
-#: The metadata that the calls of this thread or task carry.
-STATED: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("stated", default=())
+#: The audit metadata for RPCs made by the current thread or task.
+AUDIT_METADATA: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("stated", default=())
 
 
 @contextmanager
 def audit_reason(
     reason: str, client: Literal["", "command-line", "console"] = ""
 ) -> Iterator[None]:
-    """Gives the reason for all calls that this thread or task makes in the block. Their audit entries have it.
+    """Records `reason` in the audit entries of all RPCs that the current thread or task makes inside the block.
 
-    Souverix's own programs name themselves as `client`. Raises `BadInput` for more than 1024 bytes.
+    `client` identifies the CLI or the console. Raises `BadInput` if the reason exceeds 1024 bytes.
     """
     encoded = reason.encode(errors="replace")
     if len(encoded) > MAX_REASON_BYTES:
         raise BadInput(
-            f"the reason has {len(encoded)} bytes", f"shorten it to {MAX_REASON_BYTES} bytes"
+            f"the reason is too long ({len(encoded)} bytes)",
+            f"shorten it to {MAX_REASON_BYTES} bytes",
         )
-    token = STATED.set((("souverix-reason", quote(encoded)), ("souverix-client", client)))
+    token = AUDIT_METADATA.set((("souverix-reason", quote(encoded)), ("souverix-client", client)))
     try:
         yield
     finally:
-        STATED.reset(token)
+        AUDIT_METADATA.reset(token)

@@ -1,4 +1,4 @@
-"""The software of a node as people see it: one row for each component, and one for the firmware of its host."""
+"""Formats a node's software for display, with one row per component and one for the host firmware."""
 
 from __future__ import annotations
 
@@ -8,48 +8,48 @@ from typing import Final, NamedTuple
 from souverix.formatting import enum_field_name, format_node_verification
 from souverix.v1 import node_pb2, policy_pb2, supply_chain_pb2
 
-#: Digits of a digest that are shown, as many as container tools show.
+#: The number of digest characters to show, matching common container tools.
 DIGEST_DIGITS: Final = 12
 
 
 class SoftwareRow(NamedTuple):
-    """One component."""
+    """The display values for one component."""
 
     name: str
     kind: str
     version: str
-    #: Empty: it is not measured.
+    #: Empty if the component has not been measured.
     digest: str
-    #: "VERIFIED", "UNVERIFIED" or "UNKNOWN", by the controller.
+    #: The controller's verdict: "VERIFIED", "UNVERIFIED" or "UNKNOWN".
     verdict: str
-    #: Why it is not verified, or what "VERIFIED" leaves open.
+    #: The reason that the component is not verified, or a caveat if it is.
     reason: str = ""
-    #: Who has signed it and its provenance. Empty unless it is verified.
+    #: The signers of the artifact and its provenance. Empty unless verified.
     origin: str = ""
-    #: What the node has verified by itself.
+    #: The result of the node's own verification.
     by_node: str = "unknown"
 
     @property
     def short_digest(self) -> str:
-        """The first digits of the digest, or "unknown"."""
+        """The abbreviated digest, or "unknown"."""
         return self.digest.removeprefix("sha256:")[:DIGEST_DIGITS] or "unknown"
 
 
-def software_of(node: node_pb2.Node) -> list[SoftwareRow]:
-    """Returns the rows of a whole node."""
-    reported = {each.name: each for each in node.actual_state.components}
+def build_software_rows(node: node_pb2.Node) -> list[SoftwareRow]:
+    """Returns the rows for all of a node's components and its firmware."""
+    reported = {component.name: component for component in node.actual_state.components}
     rows = [
         SoftwareRow(
-            each.name,
-            enum_field_name(each, "kind").lower().replace("_", " ") if each.kind else "",
-            each.version,
-            each.digest,
-            enum_field_name(each, "verdict"),
-            each.reason or each.caveat,
-            _origin_of(each),
-            format_node_verification(reported.get(each.name, node_pb2.ComponentState())),
+            component.name,
+            enum_field_name(component, "kind").lower().replace("_", " ") if component.kind else "",
+            component.version,
+            component.digest,
+            enum_field_name(component, "verdict"),
+            component.reason or component.caveat,
+            _describe_origin(component),
+            format_node_verification(reported.get(component.name, node_pb2.ComponentState())),
         )
-        for each in node.supply_chain.components
+        for component in node.supply_chain.components
     ]
     if version := node.supply_chain.firmware.version:
         rows.append(SoftwareRow("the host", "firmware", version, "", "UNKNOWN"))
@@ -58,12 +58,16 @@ def software_of(node: node_pb2.Node) -> list[SoftwareRow]:
 
 def declared_versions(spec: policy_pb2.PolicySpec | node_pb2.DesiredState) -> dict[str, str]:
     """Returns the version of each declared component, or an empty string if it declares none."""
-    return {name: each.target_version for name, each in spec.components.items()}
+    return {name: component.target_version for name, component in spec.components.items()}
 
 
 def reported_versions(actual: node_pb2.ActualState) -> dict[str, str]:
     """Returns the version of each component that reports one."""
-    return {each.name: each.version for each in actual.components if each.name and each.version}
+    return {
+        component.name: component.version
+        for component in actual.components
+        if component.name and component.version
+    }
 
 
 def format_versions(versions: Mapping[str, str]) -> str:
@@ -74,12 +78,12 @@ def format_versions(versions: Mapping[str, str]) -> str:
 
 
 def component_field(component: str, field: str) -> str:
-    """Returns the path of a component's field as drift and waivers name it, such as "components.sip.target_version"."""
+    """Returns a component field path as used in drift and waivers, such as "components.sip.target_version"."""
     name = f'"{component}"' if "." in component else component
     return f"components.{name}.{field}"
 
 
-def _origin_of(component: supply_chain_pb2.InstalledComponent) -> str:
+def _describe_origin(component: supply_chain_pb2.InstalledComponent) -> str:
     builder = component.provenance.removeprefix("signed-by-")
     parts = (
         component.signer and f"signed by {component.signer}",
@@ -88,11 +92,13 @@ def _origin_of(component: supply_chain_pb2.InstalledComponent) -> str:
     return ", ".join(filter(None, parts))
 
 
-def brought_by(step: node_pb2.NodeStep) -> str:
+def describe_step_targets(step: node_pb2.NodeStep) -> str:
     """Describes the targets of a step, such as "sip 2.0, modem 1.1 and configuration"."""
     parts = []
-    for each in step.components:
-        changed = " and ".join(filter(None, (each.version, each.config_hash and "configuration")))
-        changed = changed or each.updater
-        parts.append(f"{each.name} {changed}".strip())
+    for component in step.components:
+        change = " and ".join(
+            filter(None, (component.version, component.config_hash and "configuration"))
+        )
+        change = change or component.updater
+        parts.append(f"{component.name} {change}".strip())
     return ", ".join(parts)

@@ -20,7 +20,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Match, Route
 
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, StatusCode
-from souverix.client.rollouts import nodes_in
+from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS
@@ -52,7 +52,7 @@ from souverix.console.pages import (
 from souverix.console.pages.graph.page import show_graph
 from souverix.console.past import apply_point_in_time, live_view_url
 from souverix.console.view import PageLoader, PageView
-from souverix.formatting import format_whole_duration, is_out_of_touch
+from souverix.formatting import format_whole_duration, is_node_unreachable
 
 
 async def _show_resource_page(
@@ -153,7 +153,7 @@ class Renderer:
             undefined=jinja2.StrictUndefined,
         )
         self._templates.globals |= {
-            "nodes_in": nodes_in,
+            "nodes_in": count_wave_nodes,
             "rollout_url": rollouts.rollout_url,
             "declared_versions": declared_versions,
             "reported_versions": reported_versions,
@@ -170,7 +170,7 @@ class Renderer:
             "replay_bar": charts.draw_replay_bar,
             "percent": display.format_percent,
             "label": display.enum_label,
-            "is_out_of_touch": is_out_of_touch,
+            "is_out_of_touch": is_node_unreachable,
             "format_action": commands.format_action,
             "audit": audit,
             "next_step_link": attention.next_step_link,

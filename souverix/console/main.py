@@ -12,7 +12,7 @@ import click
 
 from souverix.client import BadInput
 from souverix.console.settings import load_settings
-from souverix.diagnosis.service import Service, why_not_here
+from souverix.diagnosis.service import Service, explain_unbindable
 from souverix.settings.options import option
 from souverix.trust.errors import TrustError
 from souverix.trust.transient_errors import is_transient
@@ -62,7 +62,7 @@ def check(path: Path) -> None:
 
     def report(console: Any) -> None:
         listen, url = console.settings.listen, console.settings.public_url
-        if problem := why_not_here(listen):
+        if problem := explain_unbindable(listen):
             click.echo(f"souverix-console: cannot listen on {listen}: {problem}", err=True)
             sys.exit(EXIT_CONFIG)
         click.echo(f"{path}: valid configuration for {url} (loaded as user {user})")

@@ -1,5 +1,5 @@
-"""What `check`, `doctor` and `support-bundle` of all programs share (decision 131).
+"""Shared implementation of the `check`, `doctor` and `support-bundle` commands.
 
-`walk` goes along the path to a controller or relay, and returns `findings`. `service` takes the place of a program's
-service: its user and its proxy. `support_bundle` writes the file for helpers, and `redaction` keeps secrets out of it.
+`walk` tests the routes to a controller or relay and returns `findings`. `service` reproduces a systemd service's user
+and proxy settings. `support_bundle` writes the diagnostic archive, and `redaction` removes secrets from it.
 """

@@ -1,4 +1,4 @@
-"""What `doctor` has found, step by step, and how it is shown."""
+"""The results of `doctor` checks, and their text and JSON formats."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 
 
-class Step(StrEnum):
-    """What is tested, in this order."""
+class CheckStep(StrEnum):
+    """The checks, in the order in which they run."""
 
     SETTINGS = "settings"
     KEYS = "keys"
@@ -23,8 +23,8 @@ class Step(StrEnum):
     SERVICE = "service"
 
 
-class Outcome(StrEnum):
-    """The result of a step. A warning is a fault that does not stop the program now."""
+class CheckOutcome(StrEnum):
+    """The outcome of a check. A warning is a problem that does not currently prevent operation."""
 
     OK = "ok"
     WARNING = "warning"
@@ -34,39 +34,41 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one step."""
+    """The result of one check."""
 
-    step: Step
-    outcome: Outcome
+    step: CheckStep
+    outcome: CheckOutcome
     message: str
-    #: What to do about it. Only warnings and failures have one.
+    #: The suggested fix. Set only for warnings and failures.
     cure: str = ""
-    #: What was tested, such as an address.
+    #: The target of the check, such as an address.
     subject: str = "this host"
 
     @property
     def is_of_network(self) -> bool:
-        """Whether the step comes before the listener is reached."""
-        return self.step in (Step.NAME, Step.ROUTE, Step.PROXY)
+        """Whether this is a DNS, routing or proxy check, which runs before the server is reached."""
+        return self.step in (CheckStep.NAME, CheckStep.ROUTE, CheckStep.PROXY)
 
 
-class Fault(Exception):
-    """A step has failed. `finding` tells why, and the cure."""
+class CheckFailed(Exception):
+    """A check failed. `finding` contains the cause and the suggested fix."""
 
-    def __init__(self, step: Step, message: str, cure: str) -> None:
+    def __init__(self, step: CheckStep, message: str, cure: str) -> None:
         super().__init__(message)
-        self.finding = Finding(step, Outcome.FAILED, message, cure)
+        self.finding = Finding(step, CheckOutcome.FAILED, message, cure)
 
 
 def first_failure(findings: Sequence[Finding]) -> Finding | None:
-    """Returns the first thing that is wrong, or None."""
-    return next((each for each in findings if each.outcome is Outcome.FAILED), None)
+    """Returns the first failed check, or None."""
+    return next((finding for finding in findings if finding.outcome is CheckOutcome.FAILED), None)
 
 
 def as_document(findings: Sequence[Finding]) -> dict[str, object]:
-    """Returns the findings in values that JSON can represent."""
+    """Converts the findings to a JSON-serializable document."""
     failure = first_failure(findings)
-    documents = [{name: str(value) for name, value in asdict(each).items()} for each in findings]
+    documents = [
+        {name: str(value) for name, value in asdict(finding).items()} for finding in findings
+    ]
     return {
         "first_failure": documents[findings.index(failure)] if failure else None,
         "findings": documents,
@@ -74,23 +76,23 @@ def as_document(findings: Sequence[Finding]) -> dict[str, object]:
 
 
 def as_text(findings: Sequence[Finding]) -> str:
-    """Returns the findings under their subjects, and the verdict at the end."""
+    """Formats the findings grouped by subject, followed by a summary."""
     failure, lines = first_failure(findings), []
-    for subject, group in itertools.groupby(findings, lambda each: each.subject):
+    for subject, group in itertools.groupby(findings, lambda finding: finding.subject):
         lines.append(subject)
-        for each in group:
-            lines.append(f"  {each.outcome:<9}{each.step:<9}{each.message}")
-            if each.cure and each is not failure:
-                lines.append(f"{'cure':>17}   {each.cure}")
+        for finding in group:
+            lines.append(f"  {finding.outcome:<9}{finding.step:<9}{finding.message}")
+            if finding.cure and finding is not failure:
+                lines.append(f"{'cure':>17}   {finding.cure}")
     lines.append("")
     if failure is not None:
-        lines += [f"wrong: {failure.subject}: {failure.message}", f"cure:  {failure.cure}"]
+        lines += [f"error: {failure.subject}: {failure.message}", f"fix:   {failure.cure}"]
     else:
-        outcomes = {each.outcome for each in findings}
+        outcomes = {finding.outcome for finding in findings}
         lines.append(
-            "nothing has failed"
-            + (", but see the warnings" if Outcome.WARNING in outcomes else "")
-            + ("; some steps were not tested" if Outcome.UNTESTED in outcomes else "")
+            "no checks failed"
+            + (", but there are warnings" if CheckOutcome.WARNING in outcomes else "")
+            + ("; some checks were skipped" if CheckOutcome.UNTESTED in outcomes else "")
         )
-    # Messages quote what servers have sent, which must not control a terminal.
+    # Messages include text from servers, so replace control characters to prevent terminal injection.
     return "\n".join("".join(c if c.isprintable() else "?" for c in line) for line in lines)

@@ -1,4 +1,4 @@
-"""Reads the end of a log."""
+"""Reads the tail of a log."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import subprocess
 from pathlib import Path
 
-#: The end of a log that is read.
+#: Maximum number of bytes to read from the end of a log.
 MAX_LOG_BYTES = 1024 * 1024
 
 _READ_JOURNAL = """
@@ -14,10 +14,10 @@ timeout 60 journalctl --unit "$1" --lines 20000 --no-pager --output short-iso 2>
 """
 
 
-def end_of_log(source: str) -> bytes:
-    """Returns the end of a file, or of the journal of a systemd unit. A path has a "/".
+def read_log_tail(source: str) -> bytes:
+    """Returns the tail of a log, or an error message if the log cannot be read.
 
-    If the log cannot be read, it returns the reason.
+    `source` is a file path if it contains "/", and otherwise a systemd unit.
     """
     if "/" not in source:
         command = ("sh", "-c", _READ_JOURNAL, "sh", source, str(MAX_LOG_BYTES))
@@ -27,4 +27,4 @@ def end_of_log(source: str) -> bytes:
             file.seek(max(0, file.seek(0, os.SEEK_END) - MAX_LOG_BYTES))
             return file.read(MAX_LOG_BYTES)
     except OSError as error:
-        return f"{source} cannot be read: {error.strerror}\n".encode()
+        return f"failed to read {source}: {error.strerror}\n".encode()

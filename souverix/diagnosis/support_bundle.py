@@ -1,4 +1,4 @@
-"""Writes a support bundle: one small file with what a helper needs, and no secret. It copies no file but logs."""
+"""Writes a support bundle: a small diagnostic archive with secrets redacted. Logs are the only files it copies."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from pathlib import Path
 from typing import Any
 
 from souverix.diagnosis.findings import Finding, as_text
-from souverix.diagnosis.logs import MAX_LOG_BYTES, end_of_log
+from souverix.diagnosis.logs import MAX_LOG_BYTES, read_log_tail
 from souverix.diagnosis.redaction import Redaction
 from souverix.settings.toml_file import read_toml
 from souverix.trust.durable_files import write_durably
 
-#: Most logs in a bundle. With `MAX_LOG_BYTES` for each file, it stays small enough for a mail.
+#: Maximum number of logs. At `MAX_LOG_BYTES` each, the bundle remains small enough to email.
 MAX_LOGS = 8
 
-#: The directory in the archive.
+#: The top-level directory in the archive.
 DIRECTORY = "souverix-support"
 
 
-def settings_in(file: Path, kind: type, redaction: Redaction) -> dict[str, Any]:
-    """Returns what may be shown of a settings file, or why it cannot be read."""
+def read_redacted_settings(file: Path, kind: type, redaction: Redaction) -> dict[str, Any]:
+    """Returns the redacted contents of a configuration file, or an error entry if it cannot be read."""
     try:
         return redaction.settings(kind, read_toml(file))
     except ValueError as error:
@@ -43,20 +43,26 @@ def write_bundle(
     findings: Sequence[Finding],
     logs: Sequence[str] = (),
 ) -> Path:
-    """Writes a new file that only its owner can read, and returns its path. Raises `OSError`.
+    """Writes a support bundle that only its owner can read, and returns its path. Raises `OSError`.
 
-    Without `out`, the name has the time. `settings` have passed `redaction`. `logs` are paths and systemd units.
+    Args:
+        out: The file to create. Defaults to a timestamped name in the current directory.
+        redaction: Scrubs secrets from the status, findings and logs.
+        settings: The configuration, which must already be redacted.
+        status: JSON-serializable status information.
+        findings: The results of `doctor`.
+        logs: Log file paths or systemd unit names.
     """
     out = out or Path(f"{DIRECTORY}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.tar.gz")
     texts = {
-        "status.json": _json(_scrubbed(status, redaction)),
+        "status.json": _format_json(_scrub_document(status, redaction)),
         "doctor.txt": redaction.scrub(as_text(findings)) + "\n",
-        "settings.json": _json(settings),
-        "versions.json": _json(_versions()),
+        "settings.json": _format_json(settings),
+        "versions.json": _format_json(_collect_versions()),
     }
     for number, source in enumerate(logs[:MAX_LOGS], 1):
-        log = end_of_log(source)
-        # The first line of an end may be the rest of a secret, which nothing would recognise.
+        log = read_log_tail(source)
+        # Drop the first line of a truncated log, because a partial secret would not be recognised.
         log = log.partition(b"\n")[2] if len(log) >= MAX_LOG_BYTES else log
         texts[f"logs/{number}-{Path(source).name}"] = redaction.scrub(log.decode(errors="replace"))
     archive = io.BytesIO()
@@ -69,24 +75,24 @@ def write_bundle(
     try:
         write_durably(out, archive.getvalue(), private=True, replace=False)
     except OSError as error:
-        raise OSError(f"{out} cannot be written: {error.strerror}") from error
+        raise OSError(f"failed to write {out}: {error.strerror}") from error
     return out
 
 
-def _scrubbed(value: object, redaction: Redaction) -> object:
-    """Scrubs before the encoding, which would escape parts of a secret."""
+def _scrub_document(value: object, redaction: Redaction) -> object:
+    """Scrubs all strings in a document. Must run before JSON encoding, which could escape parts of a secret."""
     if isinstance(value, dict):
-        return {name: _scrubbed(each, redaction) for name, each in value.items()}
+        return {name: _scrub_document(item, redaction) for name, item in value.items()}
     if isinstance(value, list):
-        return [_scrubbed(each, redaction) for each in value]
+        return [_scrub_document(item, redaction) for item in value]
     return redaction.scrub(value) if isinstance(value, str) else value
 
 
-def _json(value: object) -> str:
+def _format_json(value: object) -> str:
     return json.dumps(value, indent=2, ensure_ascii=False) + "\n"
 
 
-def _versions() -> dict[str, object]:
+def _collect_versions() -> dict[str, object]:
     try:
         system = platform.freedesktop_os_release()["PRETTY_NAME"]
     except OSError:
@@ -96,5 +102,7 @@ def _versions() -> dict[str, object]:
         "system": system,
         "kernel": f"{platform.system()} {platform.release()} {platform.machine()}",
         "python": platform.python_version(),
-        "packages": dict(sorted((each.name, each.version) for each in metadata.distributions())),
+        "packages": dict(
+            sorted((package.name, package.version) for package in metadata.distributions())
+        ),
     }

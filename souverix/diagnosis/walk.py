@@ -1,4 +1,4 @@
-"""Goes along every route that the dialer would take to a controller or relay, and tells how far each one leads."""
+"""Tests every route that the dialer would try to a controller or relay, and reports where each one fails."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from souverix.diagnosis.findings import Finding, Outcome, Step
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.diagnosis.steps import Answer, Destination, RouteTest
 from souverix.dial.attempts import resolve
 from souverix.dial.proxies import ProxyInvalid, proxy_for, split
 from souverix.dial.routes import MAX_TARGETS, Route, is_usable_hint, routes_to
 
-#: Time limit for one step, in seconds: enough for a handshake at 2.4 kbit/s.
+#: Timeout for each check. Enough for a TLS handshake at 2.4 kbit/s.
 DEFAULT_TIMEOUT_S = 20.0
 
-_ORDER = list(Step)
+_ORDER = list(CheckStep)
 
 
 class AddressTest:
-    """The tests of all routes to one address, which run at the same time."""
+    """Tests all routes to one address concurrently."""
 
     def __init__(
         self,
@@ -31,80 +31,94 @@ class AddressTest:
     ) -> None:
         self._destination = destination
         self._subject = f"{destination.name} {address}"
-        #: The findings before a route is taken.
-        self._name = Finding(Step.NAME, Outcome.OK, "an IP address needs no name server")
+        #: Findings from name resolution and proxy selection, which precede the route tests.
+        self._name = Finding(
+            CheckStep.NAME, CheckOutcome.OK, "no DNS lookup needed for an IP address"
+        )
         self._unusable_proxy: list[Finding] = []
         routes = [*self._direct_routes(address, timeout_s), *self._proxied(address, environment)]
-        # A leader must prove the name of the address at which a standby has named it.
+        # After a redirect, the leader's certificate must be valid for the standby's address.
         tests = [
-            RouteTest(destination, replace(each, address=hinted_by or address), timeout_s)
-            for each in routes
+            RouteTest(destination, replace(route, address=hinted_by or address), timeout_s)
+            for route in routes
         ]
         with ThreadPoolExecutor(MAX_TARGETS + 1) as pool:
-            self.tests = sorted(pool.map(RouteTest.run, tests), key=_progress, reverse=True)
+            self.tests = sorted(pool.map(RouteTest.run, tests), key=_route_rank, reverse=True)
 
     def _direct_routes(self, address: str, timeout_s: float) -> list[Route]:
         host = split(address)[0]
         try:
             targets = resolve(address).result(timeout_s)
         except OSError as error:
-            cause = error.strerror or f"no answer within {timeout_s:g} s"
-            cure = f"correct the name in {self._destination.setting}, or this host's name servers"
+            cause = error.strerror or f"no response within {timeout_s:g} s"
+            cure = f"check the host name in {self._destination.setting} and this host's DNS configuration"
             self._name = Finding(
-                Step.NAME, Outcome.FAILED, f"{host} is not resolved: {cause}", cure
+                CheckStep.NAME, CheckOutcome.FAILED, f"failed to resolve {host}: {cause}", cure
             )
             return []
         if targets != [address]:
-            found = ", ".join(dict.fromkeys(split(each)[0] for each in targets))
-            self._name = Finding(Step.NAME, Outcome.OK, f"{host} is {found}")
+            ip_addresses = ", ".join(dict.fromkeys(split(target)[0] for target in targets))
+            self._name = Finding(
+                CheckStep.NAME, CheckOutcome.OK, f"{host} resolves to {ip_addresses}"
+            )
         return routes_to(address, targets)
 
     def _proxied(self, address: str, environment: Mapping[str, str]) -> list[Route]:
         try:
             proxy = proxy_for(address, environment) if self._destination.tls else None
         except ProxyInvalid as error:
-            cure = "correct the variable; percent-encode signs such as / and # in the password"
-            self._unusable_proxy = [Finding(Step.PROXY, Outcome.WARNING, str(error), cure)]
+            cure = "correct the proxy variable; percent-encode characters such as / and # in the password"
+            self._unusable_proxy = [
+                Finding(CheckStep.PROXY, CheckOutcome.WARNING, str(error), cure)
+            ]
             return []
         return [Route(address, address, proxy)] if proxy else []
 
     def findings(self) -> list[Finding]:
-        """Returns the findings of the route that leads furthest, and what is wrong with the others."""
-        found = [self._name, *self._unusable_proxy]
+        """Returns the findings for the most successful route, plus any problems with the other routes."""
+        results = [self._name, *self._unusable_proxy]
         if self.tests:
             best, *others = self.tests
             if best.route.proxy is not None:
-                found = [self._without_proxy(others), *best.findings]
+                results = [self._without_proxy(others), *best.findings]
             else:
-                found += best.findings
-                found += (_as_warning(each) for each in others if best.has_passed > each.has_passed)
-        if self._unusable_proxy and all(each.step is not Step.TLS for each in found):
+                results += best.findings
+                results += (
+                    _as_warning(test) for test in others if best.has_passed > test.has_passed
+                )
+        if self._unusable_proxy and all(finding.step is not CheckStep.TLS for finding in results):
             # No direct route works, so the proxy is needed.
-            found = [_without_direct_route(found), replace(found[1], outcome=Outcome.FAILED)]
-        return [replace(each, subject=self._subject) for each in (*found, *self._left_out(found))]
+            results = [
+                _report_no_direct_route(results),
+                replace(results[1], outcome=CheckOutcome.FAILED),
+            ]
+        return [
+            replace(finding, subject=self._subject)
+            for finding in (*results, *self._left_out(results))
+        ]
 
     def _without_proxy(self, direct: Sequence[RouteTest]) -> Finding:
-        if any(each.has_passed for each in direct):
-            return Finding(Step.ROUTE, Outcome.OK, "a direct route works, too")
-        return _without_direct_route([self._name, *(each.findings[-1] for each in direct)])
+        if any(test.has_passed for test in direct):
+            return Finding(CheckStep.ROUTE, CheckOutcome.OK, "a direct connection also works")
+        return _report_no_direct_route([self._name, *(test.findings[-1] for test in direct)])
 
-    def _left_out(self, found: Sequence[Finding]) -> Iterator[Finding]:
-        """Yields the steps that a failure has prevented."""
-        if found[-1].outcome is Outcome.FAILED:
-            steps = [Step.TLS]
+    def _left_out(self, findings: Sequence[Finding]) -> Iterator[Finding]:
+        """Yields an UNTESTED finding for each check that was skipped after a failure."""
+        if findings[-1].outcome is CheckOutcome.FAILED:
+            steps = [CheckStep.TLS]
             if self._destination.check_role is not None:
-                steps += [Step.CLOCK, Step.IDENTITY, Step.ROLE]
+                steps += [CheckStep.CLOCK, CheckStep.IDENTITY, CheckStep.ROLE]
             for step in steps:
-                if all(each.step is not step for each in found):
-                    yield Finding(step, Outcome.UNTESTED, "not reached")
+                if all(finding.step is not step for finding in findings):
+                    yield Finding(step, CheckOutcome.UNTESTED, "skipped after an earlier failure")
 
 
-def walk(
+def diagnose_destination(
     destination: Destination, environment: Mapping[str, str], timeout_s: float
 ) -> list[Finding]:
-    """Tests all addresses. If one leads to the leader, the failures of the others are only warnings.
+    """Tests all of a destination's addresses. If the leader is reachable, other failures become warnings.
 
-    `environment` names the proxy. `timeout_s` limits each step.
+    `environment` provides the proxy variables. `timeout_s` applies to each check.
     """
 
     def test(address: str, hinted_by: str = "") -> AddressTest:
@@ -113,56 +127,70 @@ def walk(
     with ThreadPoolExecutor(MAX_TARGETS) as pool:
         addresses = list(pool.map(test, destination.addresses))
     if len(addresses) == 1 and not _reaches_leader(addresses):
-        addresses += [test(*hint) for hint in _hints(addresses[0], destination)[:1]]
+        addresses += [test(*hint) for hint in _leader_hints(addresses[0], destination)[:1]]
     if _reaches_leader(addresses):
-        return as_warnings(finding for each in addresses for finding in each.findings())
-    # What has come furthest is nearest to working.
-    addresses.sort(key=lambda each: max(map(_progress, each.tests), default=()), reverse=True)
-    findings = [finding for each in addresses for finding in each.findings()]
-    if all(each.outcome is not Outcome.FAILED for each in findings):
+        return as_warnings(finding for result in addresses for finding in result.findings())
+    # Report first the address that passed the most checks.
+    addresses.sort(key=lambda result: max(map(_route_rank, result.tests), default=()), reverse=True)
+    findings = [finding for result in addresses for finding in result.findings()]
+    if all(finding.outcome is not CheckOutcome.FAILED for finding in findings):
         cure = (
-            f"add the leader's address to {destination.setting}; if no replica is the leader, run doctor on their "
-            "hosts"
+            f"add the leader's address to {destination.setting}; if there is no leader, run doctor on "
+            "each replica's host"
         )
-        message = "only standbys answer"
-        findings.append(Finding(Step.SERVICE, Outcome.FAILED, message, cure, destination.name))
+        message = "only standby replicas are reachable"
+        findings.append(
+            Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, cure, destination.name)
+        )
     return findings
 
 
 def as_warnings(findings: Iterable[Finding]) -> list[Finding]:
-    """Returns the findings of something that the program can do without for now."""
+    """Downgrades failures to warnings, for a destination that is not currently required."""
     return [
-        replace(each, outcome=Outcome.WARNING) if each.outcome is Outcome.FAILED else each
-        for each in findings
+        replace(finding, outcome=CheckOutcome.WARNING)
+        if finding.outcome is CheckOutcome.FAILED
+        else finding
+        for finding in findings
     ]
 
 
-def link_role(answer: Answer, cure: str) -> Finding:
-    """The `check_role` of machines: whether the listener would accept their link. `cure` is that of a refusal."""
+def check_link_role(answer: Answer, cure: str) -> Finding:
+    """The `check_role` for nodes and controllers: reports whether the server would accept their link.
+
+    `cure` is suggested if the link would be rejected.
+    """
     if answer.link.rejection:
-        return Finding(Step.ROLE, Outcome.FAILED, answer.link.rejection, cure)
+        return Finding(CheckStep.ROLE, CheckOutcome.FAILED, answer.link.rejection, cure)
     if answer.HasField("standby"):
-        leader = answer.standby.leader_address or "not known there"
-        return Finding(Step.ROLE, Outcome.UNTESTED, f"this is a standby; the leader is {leader}")
+        leader = answer.standby.leader_address or "unknown"
+        return Finding(
+            CheckStep.ROLE, CheckOutcome.UNTESTED, f"this is a standby; the leader is {leader}"
+        )
     if not answer.HasField("link"):
-        return Finding(Step.ROLE, Outcome.UNTESTED, "a relay does not tell")
-    return Finding(Step.ROLE, Outcome.OK, "the leader would accept the link")
+        return Finding(
+            CheckStep.ROLE, CheckOutcome.UNTESTED, "this check is not available through a relay"
+        )
+    return Finding(CheckStep.ROLE, CheckOutcome.OK, "the leader would accept the link")
 
 
-def _progress(test: RouteTest) -> tuple[int, ...]:
-    """Orders the routes: those to the leader first. A refusal of the caller says more than a standby does."""
+def _route_rank(test: RouteTest) -> tuple[int, ...]:
+    """Returns a sort key that is highest for routes that reach the leader.
+
+    A route that rejects the caller ranks higher than one that reaches a standby, because it is more informative.
+    """
     if test.has_passed:
         is_standby = test.answer is not None and test.answer.HasField("standby")
-        return (not is_standby, _ORDER.index(Step.TLS), not test.route.proxy)
+        return (not is_standby, _ORDER.index(CheckStep.TLS), not test.route.proxy)
     return (False, _ORDER.index(test.findings[-1].step), not test.route.proxy)
 
 
 def _reaches_leader(addresses: Sequence[AddressTest]) -> bool:
-    return any(_progress(test)[0] for each in addresses for test in each.tests)
+    return any(_route_rank(test)[0] for address in addresses for test in address.tests)
 
 
-def _hints(address: AddressTest, destination: Destination) -> list[tuple[str, str]]:
-    """Returns the addresses that standbys name as the leader's, each with the address of the standby."""
+def _leader_hints(address: AddressTest, destination: Destination) -> list[tuple[str, str]]:
+    """Returns a (leader address, standby address) pair for each usable redirect from a standby."""
     return [
         (hint, test.route.address)
         for test in address.tests
@@ -174,9 +202,19 @@ def _hints(address: AddressTest, destination: Destination) -> list[tuple[str, st
 
 def _as_warning(test: RouteTest) -> Finding:
     failure = test.findings[-1]
-    return replace(failure, outcome=Outcome.WARNING, message=f"another route: {failure.message}")
+    return replace(
+        failure,
+        outcome=CheckOutcome.WARNING,
+        message=f"alternative route failed: {failure.message}",
+    )
 
 
-def _without_direct_route(findings: Sequence[Finding]) -> Finding:
-    causes = "; ".join(each.message for each in findings if each.outcome is Outcome.FAILED)
-    return Finding(Step.ROUTE, Outcome.UNTESTED, f"left to the proxy (without it: {causes})")
+def _report_no_direct_route(findings: Sequence[Finding]) -> Finding:
+    causes = "; ".join(
+        finding.message for finding in findings if finding.outcome is CheckOutcome.FAILED
+    )
+    return Finding(
+        CheckStep.ROUTE,
+        CheckOutcome.UNTESTED,
+        f"a proxy is required (direct connection failed: {causes})",
+    )

@@ -1,4 +1,4 @@
-"""The fleet simulator: real agents of many simulated nodes, in one process.
+"""The fleet simulator, which runs real agents for many simulated nodes in one process.
 
-It is a tool for demonstrations, benchmarks and load tests, and no part of the agent. The agent must never import it.
+It is intended for demos, benchmarks and load tests. The agent must never import it.
 """

@@ -1,6 +1,6 @@
-"""How simulated nodes reach their controller: by streams on shared connections, or through simulated relays.
+"""Connects simulated nodes to their controller, over shared connections or through simulated relays.
 
-Both use the real protocols.
+Both transports use the real protocols.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from souverix.node.relay.upstream import Upstream
 from souverix.trust.channels import ClientTls
 
 STREAMS_PER_CONNECTION = 500
-"""Streams on one connection: far below a controller's limit, and still few connections."""
+"""Well below the controller's stream limit, while keeping the number of connections small."""
 
 
 class ClosedCall:
-    """A stream to an address where nobody answers."""
+    """A stream to an unreachable server."""
 
     async def read(self) -> object:
-        """Returns the end of the stream."""
+        """Returns EOF."""
         return grpc.aio.EOF
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
         """Raises asyncio.InvalidStateError."""
-        raise asyncio.InvalidStateError("nobody answers")
+        raise asyncio.InvalidStateError("the server is unreachable")
 
     async def done_writing(self) -> None:
         """Does nothing."""
@@ -48,16 +48,16 @@ class ClosedCall:
 
 
 class SharedConnections:
-    """Streams of many nodes on few connections."""
+    """Multiplexes many nodes' streams over a few connections."""
 
     def __init__(self, nodes: int, certificate: AgentCertificate | None = None) -> None:
         self._certificate = certificate
-        self._slots = [_Slot() for _ in range(-(-nodes // STREAMS_PER_CONNECTION))]
+        self._slots = [_ConnectionSlot() for _ in range(-(-nodes // STREAMS_PER_CONNECTION))]
         self._counter = itertools.count()
 
     @asynccontextmanager
     async def dial(self, plan: DialPlan) -> AsyncIterator[Call]:
-        """Opens a stream to one of the addresses that a plan allows now."""
+        """Opens a stream to one of the plan's next addresses."""
         slot = self._slots[next(self._counter) % len(self._slots)]
         tls = self._certificate.agent_tls() if self._certificate else None
         call = DialledCall(
@@ -71,13 +71,13 @@ class SharedConnections:
                 await slot.release(call.connection, keep=call.is_welcomed)
 
     async def close(self) -> None:
-        """Gives up all dialling. A connection is closed with its last stream."""
+        """Cancels all connection attempts. Open connections close when their last stream ends."""
         for slot in self._slots:
             await slot.dialer.close()
 
 
-class _Slot:
-    """One connection at a time for new streams. Streams on an earlier one continue there."""
+class _ConnectionSlot:
+    """Holds the connection for new streams. Existing streams stay on the connection that they were opened on."""
 
     def __init__(self) -> None:
         self.dialer = Dialer(CHANNEL_OPTIONS)
@@ -95,7 +95,7 @@ class _Slot:
             return self._current
 
     async def release(self, connection: Connection, keep: bool) -> None:
-        """Notes the end of a stream. Without `keep`, new streams get another connection."""
+        """Records that a stream has ended. Unless `keep` is true, new streams will use a new connection."""
         self._streams[connection] -= 1
         is_unused = not self._streams[connection]
         if connection is self._current and (is_unused or not keep):
@@ -106,7 +106,7 @@ class _Slot:
 
 
 class RelayedCall:
-    """One node's stream through a relay in this process."""
+    """A node's stream through an in-process relay."""
 
     def __init__(self, upstream: Upstream, session: RelaySession) -> None:
         self._upstream = upstream
@@ -116,7 +116,7 @@ class RelayedCall:
         self._index: int | None = None
 
     async def read(self) -> object:
-        """The next frame, or grpc.aio.EOF."""
+        """Returns the next frame, or grpc.aio.EOF."""
         try:
             return await anext(self._frames)
         except StopAsyncIteration:
@@ -128,14 +128,14 @@ class RelayedCall:
         Raises `asyncio.InvalidStateError` if the stream has ended or the relay is full.
         """
         if self._stream.is_over:
-            raise asyncio.InvalidStateError("the stream is over")
+            raise asyncio.InvalidStateError("the stream has ended")
         await self._upstream.wait_for_room()
         if self._index is None:
             try:
                 self._index = self._session.open(self._stream, request)
-            except RelaySessionFull as full:
+            except RelaySessionFull as error:
                 self._stream.ended()
-                raise asyncio.InvalidStateError(str(full)) from full
+                raise asyncio.InvalidStateError(str(error)) from error
         elif self._session.carries(self._index, self._stream):
             self._session.send(self._index, request)
 
@@ -150,7 +150,7 @@ class RelayedCall:
 
 
 class SimulatedRelay:
-    """A relay in this process. It carries simulated nodes that have no sockets of their own."""
+    """An in-process relay for simulated nodes, which then need no sockets of their own."""
 
     def __init__(
         self,

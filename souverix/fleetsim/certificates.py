@@ -1,6 +1,6 @@
-"""Certificates of simulated nodes. The domain's authority issues them, in memory, when they are needed.
+"""Issues certificates for simulated nodes on demand, in memory, using the domain CA.
 
-For tests and demonstrations only: a real agent must never have an authority's key.
+For tests and demos only: a real agent must never have access to a CA key.
 """
 
 from __future__ import annotations
@@ -17,26 +17,29 @@ from souverix.trust.keys import new_tls_key
 
 
 class SimulatedCertificates:
-    """The certificates of one domain's simulated nodes. Raises SettingsInvalid if the authority cannot be used."""
+    """The certificates for one domain's simulated nodes. Raises SettingsInvalid if the CA cannot be loaded."""
 
     def __init__(self, authority: Path) -> None:
         try:
             self._authority: Authority = read_authority(authority, None, datetime.now(UTC))
         except (TrustError, CertificateRefused) as error:
-            raise SettingsInvalid(f"authority: {error}") from error
+            raise SettingsInvalid(f"failed to load the CA: {error}") from error
         self._issued: dict[tuple[Kind, str], Credentials] = {}
 
     def of(self, name: str, kind: Kind = Kind.NODE) -> Credentials:
-        """The certificate of a node or user, which is renewed after half of its lifetime."""
+        """Returns the credentials for a node or user, reissuing them once half of their lifetime has passed."""
         now = datetime.now(UTC)
         current = self._issued.get((kind, name))
         if current is not None:
-            begun, ends = current.leaf.not_valid_before_utc, current.leaf.not_valid_after_utc
-            if now < begun + (ends - begun) / 2:
+            not_before, not_after = (
+                current.leaf.not_valid_before_utc,
+                current.leaf.not_valid_after_utc,
+            )
+            if now < not_before + (not_after - not_before) / 2:
                 return current
         key = new_tls_key()
         leaf = self._authority.issue(key.public_key(), kind, name, now)
         chain = (leaf, *self._authority.intermediates)
-        fresh = Credentials(key, chain, self._authority.certificates[-1:])
-        self._issued[kind, name] = fresh
-        return fresh
+        credentials = Credentials(key, chain, self._authority.certificates[-1:])
+        self._issued[kind, name] = credentials
+        return credentials

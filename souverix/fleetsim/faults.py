@@ -1,7 +1,7 @@
-"""Faults of simulated nodes: outages, slow links, upgrades and misbehaviour.
+"""Fault profiles for simulated nodes: outages, slow links, upgrades and protocol violations.
 
-A node's faults depend only on the seed, the scenario and the node. A node that breaks the protocol on purpose must say
-so in its labels.
+A node's profile is determined by the seed, the scenario and the node ID. Nodes that deliberately violate the protocol
+are identified by a label.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from enum import Enum
 
 LABEL = "simulated"
-"""Label that names the misbehaviour of a simulated node."""
+"""The label key that identifies a simulated node's misbehaviour."""
 
 
 class Misbehaviour(Enum):
-    """How a node breaks the protocol."""
+    """The ways in which a simulated node can violate the protocol."""
 
     NONE = ""
     LATE = "late"
@@ -31,14 +31,17 @@ class Misbehaviour(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """Which shares of a fleet have which faults. Times are in seconds, drawn uniformly from the ranges."""
+    """The fraction of nodes that have each fault. Times are drawn uniformly from the given ranges.
+
+    `text` is part of the random seed, so changing it changes which nodes are affected.
+    """
 
     text: str
     cut_share: float = 0.0
     cut_every_s: tuple[float, float] = (30.0, 120.0)
     cut_for_s: tuple[float, float] = (5.0, 40.0)
     slow_share: float = 0.0
-    # The handshake has two frames from the controller. Both are late, and must arrive before the agent gives up.
+    # Both of the controller's handshake frames are delayed, and must arrive before the agent times out.
     slow_s: tuple[float, float] = (1.1, 1.5)
     unruly_share: float = 0.0
     upgrades: bool = False
@@ -62,18 +65,18 @@ class FaultProfile:
     """The faults of one node."""
 
     late_s: float = 0.0
-    """Delay of each frame that it receives."""
+    """The delay added to each received frame."""
     cut_every_s: float = 0.0
-    """Time from the start of one outage to the next; 0: no outages."""
+    """The time between the starts of consecutive outages, or 0 for no outages."""
     cut_for_s: float = 0.0
     cut_at_s: float = 0.0
-    """When the outage begins within each such period."""
+    """The offset of the outage within each period."""
     misbehaviour: Misbehaviour = Misbehaviour.NONE
     upgrade_after_s: float | None = None
-    """How long the node takes to apply a declared version; None: it never does."""
+    """How long the node takes to apply a desired version, or None if it never upgrades."""
 
     def cut_until_s(self, age_s: float) -> float | None:
-        """The fleet age at which the current outage ends; None if there is no outage at `age_s`."""
+        """Returns when the outage at `age_s` ends, or None if there is none. Times are relative to the fleet start."""
         if not self.cut_every_s:
             return None
         start_s = age_s - (age_s - self.cut_at_s) % self.cut_every_s
@@ -81,7 +84,7 @@ class FaultProfile:
         return until_s if start_s >= 0 and age_s < until_s else None
 
     def next_cut_s(self, age_s: float) -> float | None:
-        """The fleet age at which the next outage begins; None: never. There must be no outage at `age_s`."""
+        """Returns when the next outage after `age_s` starts, or None for never. Must not be called during an outage."""
         if not self.cut_every_s:
             return None
         if age_s < self.cut_at_s:
@@ -89,23 +92,23 @@ class FaultProfile:
         return age_s + self.cut_every_s - (age_s - self.cut_at_s) % self.cut_every_s
 
 
-def faults_of(scenario: Scenario, seed: int, node: str) -> FaultProfile:
-    """The faults of a node; equal arguments give equal faults."""
-    # A seeded generator makes fleets repeatable. Nothing here is secret.
-    chance = random.Random(f"{seed}/{scenario.text}/{node}")  # noqa: S311
-    is_cut, is_slow, is_unruly = (chance.random() for _ in range(3))
-    every_s = chance.uniform(*scenario.cut_every_s)
-    for_s = min(chance.uniform(*scenario.cut_for_s), every_s / 2)
-    at_s = chance.uniform(0, every_s - for_s)
-    late_s = chance.uniform(*scenario.slow_s)
-    misbehaviour = chance.choice([m for m in Misbehaviour if m is not Misbehaviour.NONE])
-    upgrade_s = chance.uniform(*scenario.upgrade_after_s)
-    cut = is_cut < scenario.cut_share
+def generate_faults(scenario: Scenario, seed: int, node: str) -> FaultProfile:
+    """Generates a node's fault profile deterministically."""
+    # A seeded generator makes runs reproducible. It is not used for security.
+    rng = random.Random(f"{seed}/{scenario.text}/{node}")  # noqa: S311
+    outage_draw, slow_draw, unruly_draw = (rng.random() for _ in range(3))
+    period_s = rng.uniform(*scenario.cut_every_s)
+    duration_s = min(rng.uniform(*scenario.cut_for_s), period_s / 2)
+    offset_s = rng.uniform(0, period_s - duration_s)
+    late_s = rng.uniform(*scenario.slow_s)
+    misbehaviour = rng.choice([m for m in Misbehaviour if m is not Misbehaviour.NONE])
+    upgrade_s = rng.uniform(*scenario.upgrade_after_s)
+    has_outages = outage_draw < scenario.cut_share
     return FaultProfile(
-        late_s=late_s if is_slow < scenario.slow_share else 0.0,
-        cut_every_s=every_s if cut else 0.0,
-        cut_for_s=for_s,
-        cut_at_s=at_s,
-        misbehaviour=misbehaviour if is_unruly < scenario.unruly_share else Misbehaviour.NONE,
+        late_s=late_s if slow_draw < scenario.slow_share else 0.0,
+        cut_every_s=period_s if has_outages else 0.0,
+        cut_for_s=duration_s,
+        cut_at_s=offset_s,
+        misbehaviour=misbehaviour if unruly_draw < scenario.unruly_share else Misbehaviour.NONE,
         upgrade_after_s=upgrade_s if scenario.upgrades else None,
     )

@@ -1,6 +1,6 @@
-"""The stream of a simulated node with its faults: delays, outages and invalid frames. Also counts frames.
+"""Injects delays, outages and invalid frames into a simulated node's stream, and counts its frames.
 
-The agent and the controller do not know of it.
+The wrapper is transparent to the agent and the controller.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ LATE_S = 4.0
 """How long a node with Misbehaviour.LATE delays a frame: nearly a heartbeat interval."""
 
 VIOLATION_EVERY = 5
-"""A node breaks the protocol once in this many frames. The frames in between let it work as a node."""
+"""A misbehaving node violates the protocol once per this many frames, and otherwise works normally."""
 
 
 @dataclass(slots=True)
-class Tally:
-    """Counters of a fleet."""
+class FleetCounters:
+    """Fleet-wide counters."""
 
     linked: int = 0
     cut_off: int = 0
@@ -46,7 +46,7 @@ class FaultyCall:
     """A stream with one node's faults. `age_s` returns how long the fleet has been running."""
 
     def __init__(
-        self, inner: Call, faults: FaultProfile, tally: Tally, age_s: Callable[[], float]
+        self, inner: Call, faults: FaultProfile, tally: FleetCounters, age_s: Callable[[], float]
     ) -> None:
         self._inner = inner
         self._faults = faults
@@ -57,10 +57,12 @@ class FaultyCall:
         self._delayed: nodelink_pb2.ConnectRequest | None = None
 
     async def read(self) -> Any:
-        """The next frame, delayed; the end of the stream once an outage begins."""
-        cut_s = self._faults.next_cut_s(self._age_s())
+        """Returns the next frame after the configured delay, or EOF when an outage starts."""
+        outage_start_s = self._faults.next_cut_s(self._age_s())
         try:
-            async with asyncio.timeout(None if cut_s is None else cut_s - self._age_s()):
+            async with asyncio.timeout(
+                None if outage_start_s is None else outage_start_s - self._age_s()
+            ):
                 frame = await self._inner.read()
         except TimeoutError:
             self.cancel()
@@ -84,20 +86,20 @@ class FaultyCall:
                 self._tally.sent_away += 1
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
-        """Sends a frame, with the node's misbehaviour."""
-        content = _unsigned(request)
+        """Sends a frame, applying the node's misbehaviour."""
+        content = _strip_signature(request)
         kind = content.WhichOneof("kind")
         self._tally.heartbeats += kind == "heartbeat"
         self._tally.reports += kind == "report"
         self._tally.reports += len(content.replay_chunk.reports)
         self._sent += 1
-        is_turn = self._linked and self._sent % VIOLATION_EVERY == 0
+        is_violation_due = self._linked and self._sent % VIOLATION_EVERY == 0
         misbehaviour = self._faults.misbehaviour
         if misbehaviour is Misbehaviour.NONE:
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.LATE:
-            self._tally.violations += is_turn
-            await asyncio.sleep(LATE_S if is_turn else 0)
+            self._tally.violations += is_violation_due
+            await asyncio.sleep(LATE_S if is_violation_due else 0)
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.DUPLICATE:
             await self._inner.write(request)
@@ -108,9 +110,9 @@ class FaultyCall:
             await self._write_out_of_order(request, kind)
         else:
             await self._inner.write(request)
-            if is_turn:
+            if is_violation_due:
                 self._tally.violations += 1
-                await self._inner.write(_garbage(self._sent))
+                await self._inner.write(_build_invalid_frame(self._sent))
 
     async def _write_out_of_order(
         self, request: nodelink_pb2.ConnectRequest, kind: str | None
@@ -126,7 +128,7 @@ class FaultyCall:
             await self._inner.write(delayed)
 
     async def done_writing(self) -> None:
-        """The node sends nothing more."""
+        """Closes the sending side of the stream."""
         await self._inner.done_writing()
 
     def cancel(self) -> None:
@@ -138,9 +140,9 @@ class FaultyCall:
 
 
 def with_faults(
-    dialler: Dialler, faults: FaultProfile, tally: Tally, age_s: Callable[[], float]
+    dialler: Dialler, faults: FaultProfile, tally: FleetCounters, age_s: Callable[[], float]
 ) -> Dialler:
-    """Returns a dialler whose streams have the faults of `faults`. During an outage nobody answers."""
+    """Wraps a dialler to inject `faults` into its streams. During an outage, connection attempts fail."""
 
     @asynccontextmanager
     async def dial(plan: DialPlan) -> AsyncIterator[Call]:
@@ -157,15 +159,15 @@ def with_faults(
     return dial
 
 
-def _unsigned(request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
-    """A frame without its signature."""
+def _strip_signature(request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
+    """Unwraps a frame from its signature envelope, if it has one."""
     if request.HasField("signed"):
         return nodelink_pb2.ConnectRequest.FromString(request.signed.frame)
     return request
 
 
-def _garbage(number: int) -> nodelink_pb2.ConnectRequest:
-    """An invalid frame: an empty one, a report without number or content, or a second hello."""
+def _build_invalid_frame(number: int) -> nodelink_pb2.ConnectRequest:
+    """Builds an invalid frame: an empty frame, an empty report or a duplicate hello."""
     match number // VIOLATION_EVERY % 3:
         case 0:
             return nodelink_pb2.ConnectRequest()

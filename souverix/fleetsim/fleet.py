@@ -16,8 +16,8 @@ from secrets import SystemRandom
 
 from souverix.fleetsim.calls import SharedConnections, SimulatedRelay
 from souverix.fleetsim.certificates import SimulatedCertificates
-from souverix.fleetsim.faults import LABEL, SCENARIOS, FaultProfile, Misbehaviour, faults_of
-from souverix.fleetsim.faulty_calls import Tally, with_faults
+from souverix.fleetsim.faults import LABEL, SCENARIOS, FaultProfile, Misbehaviour, generate_faults
+from souverix.fleetsim.faulty_calls import FleetCounters, with_faults
 from souverix.fleetsim.host import SyntheticHost
 from souverix.fleetsim.operator import USER, follow_versions, register
 from souverix.node.agent import Agent
@@ -40,17 +40,17 @@ START_SPREAD_S = 1.0
 """Agents start at random times within this period, as in a real fleet, so that the controller is not overloaded."""
 
 STARTS_PER_S = 500
-"""Agents of a large fleet started per second; creating them takes as long."""
+"""The agent start rate for large fleets, which matches the rate at which agents can be created."""
 
 PROGRESS_S = 2.0
-"""Seconds between two lines of progress."""
+"""The interval between progress lines."""
 
 
 @dataclass(frozen=True, slots=True)
 class FleetSettings:
-    """The operator's settings for a simulated fleet.
+    """The settings for a simulated fleet.
 
-    `relays` 0: each node has its own stream. `state_dir` None: nothing is stored.
+    If `relays` is 0, each node has its own stream. If `state_dir` is None, no state is persisted.
     """
 
     shared: Settings
@@ -59,13 +59,13 @@ class FleetSettings:
     scenario: str
     relays: int
     state_dir: Path | None
-    #: The spec with which the nodes are registered before they start. None: they are not registered.
+    #: The spec to register the nodes with before they start, or None to skip registration.
     registered_spec: node_pb2.NodeSpec | None
     echo: Callable[[str], None]
-    #: Directory with a relay's certificate, which all streams use. With `relays`: it has one such directory per relay
-    #: id.
+    #: Directory with the relay certificate that all streams use. If `relays` is set, it has one subdirectory per relay
+    #: ID.
     tls: Path | None = None
-    #: Directory of the authority that issues the nodes' certificates. Required with `tls`, and only then.
+    #: Directory of the CA that issues the node certificates. Must be set if and only if `tls` is set.
     authority: Path | None = None
 
 
@@ -101,7 +101,7 @@ class SimulatedNode:
         )
 
     def labelled(self, shared: node_pb2.NodeSpec) -> node_pb2.NodeSpec:
-        """Returns a copy of the fleet's spec, with a label that names this node's misbehaviour, if it has one."""
+        """Returns a copy of the shared spec, labelled with this node's misbehaviour, if any."""
         spec = deepcopy(shared)
         if self.faults.misbehaviour is not Misbehaviour.NONE:
             spec.labels[LABEL] = self.faults.misbehaviour.value
@@ -113,9 +113,9 @@ class SimulatedNode:
                 component.version = self.version
 
     async def upgrade(self, version: str, stop: asyncio.Event) -> bool:
-        """Apply a version after the node's upgrade time.
+        """Switches to `version` after the node's upgrade delay.
 
-        False if the node does not upgrade, is upgrading, or runs it already.
+        Returns False if the node never upgrades, is already upgrading, or already runs that version.
         """
         if self.faults.upgrade_after_s is None or self._upgrading or version == self.version:
             return False
@@ -130,8 +130,8 @@ class SimulatedNode:
 
 
 async def run_fleet(settings: FleetSettings) -> None:
-    """Run the agents of a simulated fleet until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
-    _allow_many_files()
+    """Runs a simulated fleet until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
+    _raise_open_file_limit()
     with tempfile.TemporaryDirectory(prefix="souverix-fleet-") as scratch:
         directory = settings.state_dir or Path(scratch)
         state = StateDir.open(directory) if settings.state_dir else None
@@ -146,14 +146,14 @@ async def run_fleet(settings: FleetSettings) -> None:
 
 
 class Fleet:
-    """A simulated fleet on an open database."""
+    """A simulated fleet whose agents share one database."""
 
     def __init__(self, settings: FleetSettings, database: Database, directory: Path) -> None:
         self._settings = settings
         self._database = database
         self._directory = directory
         self._log = EventLog()
-        self._tally = Tally()
+        self._tally = FleetCounters()
         self._now_s = Clock().monotonic_s
         self._start_s = self._now_s()
         self._nodes: dict[str, SimulatedNode] = {}
@@ -163,18 +163,18 @@ class Fleet:
         self._certificates = SimulatedCertificates(authority) if authority is not None else None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run the fleet until `stop` is set."""
-        async with self._diallers(stop) as dialler_of:
+        """Runs the fleet until `stop` is set."""
+        async with self._diallers(stop) as get_dialler:
             scenario = SCENARIOS[self._settings.scenario]
             for number, node in enumerate(self._settings.nodes):
-                faults = faults_of(scenario, self._settings.seed, node)
+                faults = generate_faults(scenario, self._settings.seed, node)
                 self._nodes[node] = SimulatedNode(
                     replace(self._settings.shared, node=node),
                     self._settings.seed,
                     faults,
                     self._database,
                     self._directory / "nodes" / node / "config",
-                    with_faults(dialler_of(number), faults, self._tally, self._age_s),
+                    with_faults(get_dialler(number), faults, self._tally, self._age_s),
                     partial(self._certificates.of, node) if self._certificates else None,
                 )
                 if number % STARTS_PER_S == 0:
@@ -187,17 +187,17 @@ class Fleet:
 
     async def _live(self, stop: asyncio.Event) -> None:
         spread_s = max(START_SPREAD_S, len(self._nodes) / STARTS_PER_S)
-        chance = SystemRandom().random
+        random = SystemRandom().random
         printer = spawn(self._print_progress(stop), on_failure=None)
-        following = spawn(self._follow(stop), on_failure=None)
+        upgrader = spawn(self._follow(stop), on_failure=None)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for node in self._nodes.values():
-                    tasks.create_task(_start_later(node.agent, stop, spread_s * chance()))
+                    tasks.create_task(_start_later(node.agent, stop, spread_s * random()))
         finally:
-            for task in (printer, following):
+            for task in (printer, upgrader):
                 task.cancel()
-            await asyncio.gather(printer, following, return_exceptions=True)
+            await asyncio.gather(printer, upgrader, return_exceptions=True)
 
     def _age_s(self) -> float:
         return self._now_s() - self._start_s
@@ -211,11 +211,11 @@ class Fleet:
         files = TrustFiles.in_directory(directory / relay if relay else directory)
         certificate = AgentCertificate(files, self._log)
         if relay and certificate.identity.name != relay:
-            raise SettingsInvalid(f"tls: {files.certificate} is not of relay {relay}")
+            raise SettingsInvalid(f"tls: {files.certificate} does not belong to relay {relay}")
         return certificate
 
     def _tls(self) -> ClientTls | None:
-        """Returns the TLS settings for API calls, which a relay's certificate does not allow."""
+        """Returns TLS settings with a user certificate, because relay certificates cannot call the API."""
         if self._certificates is None:
             return None
         credentials = self._certificates.of(USER, Kind.USER)
@@ -226,11 +226,11 @@ class Fleet:
         """Yields a function that returns the dialler for the node with a given number."""
         controllers = self._settings.shared.controllers
         if not self._settings.relays:
-            shared = SharedConnections(len(self._settings.nodes), self._certificate)
+            connections = SharedConnections(len(self._settings.nodes), self._certificate)
             try:
-                yield lambda number: shared.dial
+                yield lambda number: connections.dial
             finally:
-                await shared.close()
+                await connections.close()
             return
         relays = [
             SimulatedRelay(
@@ -238,13 +238,13 @@ class Fleet:
             )
             for name in relay_names(self._settings.nodes, self._settings.relays)
         ]
-        ended = asyncio.Event()
-        running = [asyncio.create_task(relay.run(ended)) for relay in relays]
+        stop_relays = asyncio.Event()
+        relay_tasks = [asyncio.create_task(relay.run(stop_relays)) for relay in relays]
         try:
             yield lambda number: relays[number % len(relays)].dial
         finally:
-            ended.set()
-            await asyncio.gather(*running)
+            stop_relays.set()
+            await asyncio.gather(*relay_tasks)
 
     # Upgrades.
 
@@ -253,13 +253,15 @@ class Fleet:
             return
         async with asyncio.TaskGroup() as tasks:
 
-            async def begin(node: str, version: str) -> None:
+            async def start_upgrade(node: str, version: str) -> None:
                 tasks.create_task(self._upgrade(node, version, stop))
 
             nodes = frozenset(self._nodes)
             controllers = self._settings.shared.controllers
             component = self._settings.shared.component_type or DEFAULT_COMPONENT
-            await follow_versions(controllers, begin, nodes, component, self._log, self._tls)
+            await follow_versions(
+                controllers, start_upgrade, nodes, component, self._log, self._tls
+            )
 
     async def _upgrade(self, node: str, version: str, stop: asyncio.Event) -> None:
         try:
@@ -271,39 +273,43 @@ class Fleet:
 
     async def _print_progress(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
-            before, since_s = self._tally.heartbeats, self._now_s()
+            previous_heartbeats, since_s = self._tally.heartbeats, self._now_s()
             await first_set(stop, timeout_s=PROGRESS_S)
-            lasted_s = max(self._now_s() - since_s, 1e-3)
-            self._settings.echo(self._progress((self._tally.heartbeats - before) / lasted_s))
+            elapsed_s = max(self._now_s() - since_s, 1e-3)
+            self._settings.echo(
+                self._progress((self._tally.heartbeats - previous_heartbeats) / elapsed_s)
+            )
 
     def _progress(self, heartbeats_per_s: float) -> str:
         tally = self._tally
         age_s = self._age_s()
-        cut_off = sum(node.faults.cut_until_s(age_s) is not None for node in self._nodes.values())
+        offline_count = sum(
+            node.faults.cut_until_s(age_s) is not None for node in self._nodes.values()
+        )
         parts = [
             datetime.now(UTC).strftime("%H:%M:%S"),
-            f"linked {tally.linked}/{len(self._nodes)}",
+            f"connected {tally.linked}/{len(self._nodes)}",
             f"{heartbeats_per_s:,.0f} heartbeats/s",
             f"{tally.reports} reports",
             f"{tally.commands} commands",
         ]
-        more = {
-            "cut off": cut_off,
+        optional_counts = {
+            "offline": offline_count,
             "upgraded": tally.upgrades,
             "violations": tally.violations,
-            "sent away": tally.sent_away,
+            "closed by controller": tally.sent_away,
         }
-        parts += [f"{label} {count}" for label, count in more.items() if count]
+        parts += [f"{label} {count}" for label, count in optional_counts.items() if count]
         return "  ".join(parts)
 
 
 def node_names(prefix: str, count: int) -> list[str]:
-    """Ids of a fleet's nodes: the prefix, and a number that is padded with zeros."""
+    """Generates node IDs from a prefix and a zero-padded number."""
     return [f"{prefix}{number:0{len(str(count))}}" for number in range(1, count + 1)]
 
 
 def relay_names(nodes: Sequence[str], relays: int) -> list[str]:
-    """Ids of a fleet's relays, derived from the id of its first node."""
+    """Generates relay IDs from the first node's ID."""
     stem = nodes[0].rstrip("0123456789").rstrip("-") or "simulated"
     return [f"{stem[:48]}-relay-{number}" for number in range(1, relays + 1)]
 
@@ -314,8 +320,8 @@ async def _start_later(agent: Agent, stop: asyncio.Event, delay_s: float) -> Non
         await agent.run(stop)
 
 
-def _allow_many_files() -> None:
-    """Raise the limit of open files to the system's maximum, for connections and for configuration files."""
+def _raise_open_file_limit() -> None:
+    """Raises the open file limit to the hard limit, for the nodes' connections and configuration files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

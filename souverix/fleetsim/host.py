@@ -1,4 +1,4 @@
-"""A simulated host for a simulated node. Equal seeds and node ids give equal hosts."""
+"""Synthetic host data for a simulated node, generated deterministically from the seed and node ID."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ class SyntheticHost:
     """The host of one simulated node."""
 
     def __init__(self, node: str, seed: int) -> None:
-        # A seeded generator makes fleets repeatable. Nothing here is secret.
-        chance = random.Random(f"{seed}/{node}")  # noqa: S311
+        # A seeded generator makes runs reproducible. It is not used for security.
+        rng = random.Random(f"{seed}/{node}")  # noqa: S311
         self._node = node
-        self._model = chance.choice(_MODELS)
-        self._serial = f"SX{chance.randrange(10**8):08d}"
-        self._package_set = chance.randrange(PACKAGE_SETS)
-        self._free_part = chance.uniform(0.3, 0.9)
-        self._boot_s = time.time() - chance.uniform(0, MAX_UPTIME_S)
-        self._accelerated = chance.random() < 0.2
-        self.software_version = chance.choice(SOFTWARE_VERSIONS)
+        self._model = rng.choice(_MODELS)
+        self._serial = f"SX{rng.randrange(10**8):08d}"
+        self._package_set = rng.randrange(PACKAGE_SETS)
+        self._free_part = rng.uniform(0.3, 0.9)
+        self._boot_s = time.time() - rng.uniform(0, MAX_UPTIME_S)
+        self._accelerated = rng.random() < 0.2
+        self.software_version = rng.choice(SOFTWARE_VERSIONS)
 
     def inventory(self) -> observation_pb2.Inventory:
-        """The simulated host; it never changes."""
+        """Returns the host's inventory, which never changes."""
         _, _, cpu, cores, memory_gib, storage_gib = self._model
         inventory = observation_pb2.Inventory(
             cpu=observation_pb2.Cpu(model=cpu, cores=cores, logical_processors=cores),
@@ -75,7 +75,7 @@ class SyntheticHost:
         return inventory
 
     def packages(self) -> Packages:
-        """One of a few package sets."""
+        """Returns the host's installed packages."""
         patch = self._package_set
         architecture = "arm64" if "Arm" in self._model[2] else "amd64"
         return Packages(
@@ -84,14 +84,14 @@ class SyntheticHost:
         )
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
-        """The simulated hardware."""
+        """Returns the host's hardware identity."""
         manufacturer, model = self._model[:2]
         return supply_chain_pb2.HardwareIdentity(
             manufacturer=manufacturer, model=model, serial=self._serial
         )
 
     def registers(self) -> list[Register]:
-        """Measurements of the simulated image. Nodes that share a package set share them, except for the boot id."""
+        """Returns the image measurements. Nodes with the same package set have the same software measurements."""
         image = f"image {self._package_set}"
         return [
             *(
@@ -109,5 +109,5 @@ class SyntheticHost:
         ]
 
     def runtime(self) -> node_pb2.RuntimeState:
-        """The time since the simulated boot."""
+        """Returns the runtime state, which contains only the uptime."""
         return node_pb2.RuntimeState(uptime=duration(max(time.time() - self._boot_s, 0.0)))

@@ -1,4 +1,4 @@
-"""The command line of `souverix-fleetsim`."""
+"""The `souverix-fleetsim` command."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from souverix.node.settings import checked, load_settings
 from souverix.v1 import node_pb2
 
 MAX_NODES = 20_000
-"""Most nodes in one process: one event loop cannot serve more in time."""
+"""The maximum number of nodes that one event loop can keep up with."""
 
 MAX_RELAYS = 100
-"""Most relays of a fleet; each carries hundreds of nodes."""
+"""The maximum number of relays. Each relay serves hundreds of nodes."""
 
 MAX_LOGGED = 100
-"""Up to this many nodes, each writes its own log lines. More would be unreadable."""
+"""Fleets with more nodes than this log only errors, to keep the output readable."""
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
@@ -38,37 +38,43 @@ MAX_LOGGED = 100
     "count",
     type=click.IntRange(1, MAX_NODES),
     required=True,
-    help="How many nodes.",
+    help="Number of nodes to simulate.",
 )
-@click.option("--prefix", default="sim-", show_default=True, help="What their ids begin with.")
+@click.option("--prefix", default="sim-", show_default=True, help="Node ID prefix.")
 @click.option(
     "--seed",
     type=int,
     default=0,
     show_default=True,
-    help="Same seed, same simulated hosts and faults.",
+    help="Random seed. The same seed produces the same hosts and faults.",
 )
 @click.option(
     "--scenario",
     type=click.Choice(list(SCENARIOS)),
     default="calm",
     show_default=True,
-    help="How they behave; see above.",
+    help="Fault scenario; see the list above.",
 )
-@click.option("--relays", type=click.IntRange(1, MAX_RELAYS), help="Go through so many relays.")
-@click.option("--streams", is_flag=True, help="Go by a stream each. [the default]")
+@click.option(
+    "--relays",
+    type=click.IntRange(1, MAX_RELAYS),
+    help="Connect through this many simulated relays.",
+)
+@click.option(
+    "--streams", is_flag=True, help="Give each node its own stream to the controller (the default)."
+)
 @click.option(
     "--register",
     "registers",
     is_flag=True,
-    help="Register the nodes first: a large fleet is there at once, where enrollment is slow or closed.",
+    help="Register the nodes through the API before starting them. Useful if enrollment is slow or disabled.",
 )
 @click.option(
     "--tag",
     "tags",
     metavar="TAG",
     multiple=True,
-    help="With --register: a tag for all nodes. Repeatable.",
+    help="Tag to set on all nodes. Requires --register. Repeatable.",
 )
 @click.option(
     "--label",
@@ -76,14 +82,14 @@ MAX_LOGGED = 100
     metavar="NAME=VALUE",
     multiple=True,
     callback=named_values,
-    help="With --register: a label for all nodes. Repeatable.",
+    help="Label to set on all nodes. Requires --register. Repeatable.",
 )
 @click.option(
     "--ca-dir",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="With --tls: the directory of the domain's authority (ca.pem, ca-key.pem in clear), which issues the "
-    "simulated nodes' certificates. For trying out only.",
+    help="Directory with the domain CA (ca.pem and an unencrypted ca-key.pem) that issues the "
+    "simulated nodes' certificates. Required with --tls. For testing only.",
 )
 @node_options
 def main(
@@ -101,42 +107,44 @@ def main(
     log_level: str,
     **options: Any,
 ) -> None:
-    """Run the agents of many simulated nodes in one process, until SIGTERM or SIGINT.
+    """Simulate a fleet of nodes in one process, until SIGTERM or SIGINT.
 
-    They are real agents that speak the real protocol to a real controller, and carry out commands; only their hosts
-    are simulated. Ids are PREFIX and a number, as in edge-a1-01. A line of progress is printed every two seconds. Up to
-    a hundred nodes each log for themselves; larger fleets log errors only.
+    Each node runs a real agent that connects to a real controller and executes commands; only the hosts are simulated.
+    Node IDs are PREFIX plus a number, as in edge-a1-01. Progress is printed every two seconds. Fleets with more than
+    100 nodes log only errors.
 
-    Without --state-dir nothing is kept: a fleet that is started again starts empty. With it, each node has its own
-    durable state, as a real one has.
+    By default, all state is discarded on exit. With --state-dir, each node persists its state like a real node.
 
     \b
-    Scenarios (times and nodes follow from the seed):
+    Scenarios (the seed determines the timing and the affected nodes):
       calm      every node works normally
-      outages   half of the nodes are cut off now and then, for 5 to 40 s
-      slow      a third of the nodes are a second or more away
-      upgrades  a version that is declared comes into force, and is reported
-      unruly    a tenth break the protocol: late, twice, out of order, garbage;
-                with --register, their label "simulated" says which
-      mixed     some of everything
+      outages   half of the nodes go offline periodically, for 5 to 40 s
+      slow      a third of the nodes have more than a second of latency
+      upgrades  nodes apply and report their desired version
+      unruly    a tenth of the nodes send late, duplicate, reordered or invalid frames;
+                with --register, the "simulated" label shows the behaviour
+      mixed     a combination of all scenarios
 
     \b
-    A hundred nodes with outages and upgrades, the same each time:
+    100 nodes with reproducible outages and upgrades:
       souverix-fleetsim --nodes 100 --seed 7 --scenario mixed --controller 127.0.0.1:7443
-    Five thousand nodes through four relays:
+    5,000 nodes through four relays:
       souverix-fleetsim --nodes 5000 --relays 4 --register --controller 127.0.0.1:7443
     """
     set_up_logs("error" if count > MAX_LOGGED and log_level == "info" else log_level)
 
     def start() -> None:
         if relays and streams:
-            raise SettingsInvalid("--relays and --streams exclude one another: name one of them")
+            raise SettingsInvalid("--relays and --streams are mutually exclusive")
         if (tags or labels) and not registers:
-            raise SettingsInvalid("nodes cannot set their own tags or labels: add --register")
+            raise SettingsInvalid(
+                "--tag and --label require --register, because nodes cannot set their own tags or labels"
+            )
         settings = load_settings(config, options, "controllers")
         if (settings.tls is None) != (ca_dir is None):
             raise SettingsInvalid(
-                "--tls and --ca-dir go together: by TLS each simulated node needs a certificate of its own"
+                "--tls and --ca-dir must be used together, because each simulated node needs its own "
+                "certificate"
             )
         nodes = node_names(prefix, count)
         spec = node_pb2.NodeSpec(

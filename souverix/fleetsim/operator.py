@@ -1,7 +1,4 @@
-"""The operator of a simulated fleet: registers its nodes, and starts upgrades to declared versions.
-
-It calls the fleet service like any other client.
-"""
+"""Registers simulated nodes and triggers their upgrades, using the public API like any other client."""
 
 from __future__ import annotations
 
@@ -19,24 +16,24 @@ from souverix.trust.channels import ClientTls
 from souverix.v1 import node_pb2, node_pb2_grpc
 
 BATCH_ITEMS = 500
-"""Most nodes registered in one call, by the protocol."""
+"""The API's limit on nodes per batch request."""
 
 CALL_TIMEOUT_S = 30.0
 
 POLL_INTERVAL_S = 2.0
-"""Seconds between two checks for declared versions."""
+"""The interval between checks for new desired versions."""
 
 MAX_CHECKED_NODES = 200
-"""Most drifting nodes checked each time; the others follow later."""
+"""The maximum number of drifting nodes to check per poll. The rest are handled by later polls."""
 
 USER = "fleet-generator"
-"""The user who makes these calls. With RBAC, this user needs a role in the domain."""
+"""The user that the simulator calls the API as. With RBAC, this user needs a role in the domain."""
 
 _PRINCIPAL = (("souverix-principal", f"user:{USER}"),)
 
 
-class NotRegistered(OperatorActionRequired):
-    """The controller did not register the fleet."""
+class RegistrationFailed(OperatorActionRequired):
+    """Registering the simulated nodes failed."""
 
 
 async def register(
@@ -45,19 +42,26 @@ async def register(
     log: EventLog,
     tls: ClientTls | None = None,
 ) -> None:
-    """Registers nodes that are not known yet, at the first controller that accepts them. Raises NotRegistered."""
+    """Creates any nodes that do not exist yet. Raises RegistrationFailed.
+
+    Args:
+        controllers: The addresses to try, until one accepts the request.
+        specs: The node specs by node ID.
+        log: Receives an entry on success.
+        tls: The user's TLS settings, or None for plaintext.
+    """
     items = [node_pb2.CreateNodeRequest(node_id=node, spec=spec) for node, spec in specs.items()]
 
     async def create(connection: Connection) -> None:
         stub = node_pb2_grpc.NodeServiceStub(connection.channel)
-        for at in range(0, len(items), BATCH_ITEMS):
-            request = node_pb2.BatchCreateNodesRequest(items=items[at : at + BATCH_ITEMS])
-            answer = await stub.BatchCreateNodes(
+        for offset in range(0, len(items), BATCH_ITEMS):
+            request = node_pb2.BatchCreateNodesRequest(items=items[offset : offset + BATCH_ITEMS])
+            reply = await stub.BatchCreateNodes(
                 request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL
             )
-            for result in answer.results:
+            for result in reply.results:
                 if result.status.code not in (code_pb2.OK, code_pb2.ALREADY_EXISTS):
-                    raise NotRegistered(f"{result.name}: {result.status.message}")
+                    raise RegistrationFailed(f"{result.name}: {result.status.message}")
         log.info("registered", nodes=len(specs), controller=connection.route.address)
 
     try:
@@ -65,8 +69,8 @@ async def register(
             await dialer.ask(controllers, tls, create)
     except grpc.aio.AioRpcError as error:
         cause = f"{error.code().name} {error.details()}"
-        raise NotRegistered(
-            f"the fleet cannot be registered: {cause}; leave out --register to enroll"
+        raise RegistrationFailed(
+            f"failed to register the nodes: {cause}; omit --register to let them enroll instead"
         ) from error
 
 
@@ -78,9 +82,9 @@ async def follow_versions(
     log: EventLog,
     tls_now: Callable[[], ClientTls | None] = lambda: None,
 ) -> None:
-    """Calls `upgrade(node, version)` for each of `nodes` whose `component` lacks its assigned version, until cancelled.
+    """Polls until cancelled, calling `upgrade(node, version)` for any of `nodes` whose `component` needs an upgrade.
 
-    It may be called again for a node whose upgrade is not reported yet.
+    `upgrade` may be called repeatedly for a node until the node reports the new version.
     """
 
     async def follow(connection: Connection) -> None:
@@ -110,12 +114,12 @@ async def _check_versions(
     )
     request.read_mask.paths.append("name")
     page = await stub.ListNodes(request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)
-    for listed in page.nodes:
-        node = listed.name.removeprefix("nodes/")
+    for summary in page.nodes:
+        node = summary.name.removeprefix("nodes/")
         if node not in nodes:
             continue
-        get = node_pb2.GetNodeRequest(name=listed.name)
-        twin = (await stub.GetNode(get, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)).node
+        get_request = node_pb2.GetNodeRequest(name=summary.name)
+        twin = (await stub.GetNode(get_request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)).node
         field = f"components.{component}.target_version"
         is_assigned = not any(field in delay.fields for delay in twin.drift.delays)
         for drift in twin.drift.version_drifts:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from souverix.diagnosis.findings import Finding, Outcome, Step
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmError
 from souverix.trust.errors import FilesUnusable
@@ -22,18 +22,22 @@ _REPAIR = "repair that, and do not clear the TPM: the agent goes on by itself wh
 
 def key_finding(key_file: Path) -> Finding:
     """Loads keys that are in a TPM, and so can wait for it."""
-    finding = partial(Finding, Step.KEYS)
+    finding = partial(Finding, CheckStep.KEYS)
     try:
         keys = tpm_keys_in(key_file, key_file.read_bytes())
     except (OSError, FilesUnusable) as error:
-        return finding(Outcome.FAILED, f"unknown: {error}", "restore the file, or enroll again")
+        return finding(
+            CheckOutcome.FAILED, f"unknown: {error}", "restore the file, or enroll again"
+        )
     place = f"in the file {key_file}"
     if keys is not None:
         try:
             keys.check()
         except TpmError as error:
-            return finding(Outcome.FAILED, str(error), _CURES.get(type(error), _REPAIR))
+            return finding(CheckOutcome.FAILED, str(error), _CURES.get(type(error), _REPAIR))
         place = f"in the TPM at {keys.tpm.path}, endorsement key {' or '.join(keys.endorsement_fingerprints)}"
     if key_file.with_name(TPM_KEYS_FILE).exists():
-        return finding(Outcome.WARNING, f"{place}; new keys in a TPM are not accepted yet", _ASK)
-    return finding(Outcome.OK, place)
+        return finding(
+            CheckOutcome.WARNING, f"{place}; new keys in a TPM are not accepted yet", _ASK
+        )
+    return finding(CheckOutcome.OK, place)

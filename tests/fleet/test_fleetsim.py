@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from controller.pki.key_store import KeyStore
-from souverix.fleetsim.faults import LABEL, SCENARIOS, faults_of
+from souverix.fleetsim.faults import LABEL, SCENARIOS, generate_faults
 from souverix.fleetsim.fleet import run_fleet
 from souverix.fleetsim.main import main as souverix_fleetsim
 from souverix.trust.files import write_authority
@@ -67,7 +67,7 @@ def test_nodes_connect_report_and_run_commands(
 
 def test_outages_follow_the_seed(fleet: Fleet) -> None:
     seed = 6  # The first three outages begin before second 10 and end between seconds 20 and 27.
-    faults = {node: faults_of(SCENARIOS["outages"], seed, node) for node in NODES}
+    faults = {node: generate_faults(SCENARIOS["outages"], seed, node) for node in NODES}
     affected = {node for node in NODES if faults[node].cut_every_s}
     simulate(fleet, "outages", seed=seed, relays=1)
 

@@ -26,7 +26,7 @@ from controller.fleet.vertices import (
 from controller.readmodel.grouping import Grouping
 from controller.rpc.paging import PageBudget
 from controller.rpc.selection import NodeSelection
-from souverix.formatting import joint_health
+from souverix.formatting import aggregate_health
 from souverix.v1 import graph_pb2, node_pb2
 
 T = TypeVar("T")
@@ -198,7 +198,7 @@ class GroupedGraph:
         if len(conditions) == 1:
             fill_health(message.health, *conditions)
         elif conditions:
-            message.health.state = joint_health(message.counts)
+            message.health.state = aggregate_health(message.counts)
             if times_ms := [each.since_ms for each in conditions if each.since_ms]:
                 set_time(message.health.unreachable_since_time, min(times_ms))
         if self._add_vertex(edge.start) and self._add_vertex(edge.end) and self._fits(message):

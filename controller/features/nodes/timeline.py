@@ -24,7 +24,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
 from souverix.formatting import enum_field_name, enum_name
-from souverix.known_good import OPEN_UPDATE_STATES, begun_updates
+from souverix.known_good import OPEN_UPDATE_STATES, started_updates
 from souverix.v1 import drift_pb2, history_pb2, node_pb2
 from souverix.v1.history_pb2 import TimelineEvent
 
@@ -179,7 +179,7 @@ def _updates(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
     before, after = (
         {}
         if report is None
-        else {each.name: begun_updates(each)[:MAX_UPDATES] for each in report.components}
+        else {each.name: started_updates(each)[:MAX_UPDATES] for each in report.components}
         for report in (old.value(ACTUAL_STATE), new.value(ACTUAL_STATE))
     )
     for name in sorted({*before, *after}):

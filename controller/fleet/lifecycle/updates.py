@@ -10,7 +10,7 @@ from typing import Final
 
 from controller.fleet.lifecycle.stages import LifecycleStage
 from souverix.formatting import enum_field_name
-from souverix.known_good import OPEN_UPDATE_STATES, begun_updates
+from souverix.known_good import OPEN_UPDATE_STATES, started_updates
 from souverix.v1 import lifecycle_pb2, node_pb2
 
 #: The unsuccessful final states of an update, each with a phrase that follows the component name. `{}` is the update's
@@ -33,7 +33,7 @@ def failed_updates(report: node_pb2.ActualState) -> dict[str, node_pb2.Component
     return {
         component.name: last
         for component in report.components
-        for last in begun_updates(component)[:1]
+        for last in started_updates(component)[:1]
         if last.state in UNSUCCESSFUL_STATES and not is_replaced_soak(last)
     }
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import list_installed_components, verify_component
-from souverix.known_good import good_state_of
+from souverix.known_good import extract_known_good_state
 from souverix.v1 import drift_pb2, node_pb2, observation_pb2
 from souverix.v1.supply_chain_pb2 import COMPONENT_VERDICT_VERIFIED
 
@@ -53,7 +53,7 @@ def fill_last_known_good(
     """
     if report is None or not node.trust.trust_score:
         return
-    good_state = good_state_of(report)
+    good_state = extract_known_good_state(report)
     if good_state is not None or report.HasField("last_known_good"):
         node.last_known_good.CopyFrom(good_state or report.last_known_good)
         node.last_known_good.is_last_report = good_state is not None

@@ -14,12 +14,19 @@ from souverix.cli.output.output import as_document as message_as_document
 from souverix.cli.session import Session, Verb
 from souverix.client import Context
 from souverix.client.errors import ClientError
-from souverix.diagnosis.findings import Finding, Outcome, Step, as_document, as_text, first_failure
+from souverix.diagnosis.findings import (
+    CheckOutcome,
+    CheckStep,
+    Finding,
+    as_document,
+    as_text,
+    first_failure,
+)
 from souverix.diagnosis.options import out_option
 from souverix.diagnosis.redaction import Redaction
 from souverix.diagnosis.steps import Answer, Destination
 from souverix.diagnosis.support_bundle import write_bundle
-from souverix.diagnosis.walk import walk
+from souverix.diagnosis.walk import diagnose_destination
 from souverix.formatting import enum_field_name
 from souverix.trust.channels import ClientTls
 from souverix.v1 import controller_pb2
@@ -76,8 +83,11 @@ def support_bundle(session: Session, out: Path | None) -> None:
 
 def _run_checks(context: Context) -> list[Finding]:
     """Runs the connection checks for a context. Raises `BadInput` if the context itself is invalid."""
-    settings = Finding(Step.SETTINGS, Outcome.OK, f"server {context.server}")
-    return [settings, *walk(_build_destination(context), os.environ, context.timeout_s)]
+    settings = Finding(CheckStep.SETTINGS, CheckOutcome.OK, f"server {context.server}")
+    return [
+        settings,
+        *diagnose_destination(_build_destination(context), os.environ, context.timeout_s),
+    ]
 
 
 def _build_destination(context: Context) -> Destination:
@@ -101,17 +111,20 @@ def _build_destination(context: Context) -> Destination:
 
 def _check_role(answer: Answer) -> Finding:
     if not answer.enforced:
-        return Finding(Step.ROLE, Outcome.OK, "RBAC is disabled on this controller")
+        return Finding(CheckStep.ROLE, CheckOutcome.OK, "RBAC is disabled on this controller")
     if not answer.grants:
         fix = (
             "ask an administrator to run: souverixctl create role-binding DOMAIN --role ROLE --member "
             f"{answer.principal}"
         )
         return Finding(
-            Step.ROLE, Outcome.FAILED, f"{answer.principal} has no roles on this controller", fix
+            CheckStep.ROLE,
+            CheckOutcome.FAILED,
+            f"{answer.principal} has no roles on this controller",
+            fix,
         )
     roles = (
         f"{to_kebab_case(enum_field_name(grant, 'role'))} of {grant.domain}"
         for grant in answer.grants
     )
-    return Finding(Step.ROLE, Outcome.OK, ", ".join(roles))
+    return Finding(CheckStep.ROLE, CheckOutcome.OK, ", ".join(roles))

@@ -41,7 +41,7 @@ from souverix.cli.output.output import as_document, styled
 from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import ClientError, Refused
-from souverix.client.rollouts import not_updated_in
+from souverix.client.rollouts import describe_not_updated
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
@@ -298,7 +298,7 @@ def _format_deferred_prune(blockers: Sequence[str]) -> str:
 def _describe_rollout(rollout: rollout_pb2.Rollout) -> str:
     state = enum_field_name(rollout, "state") if rollout.state else "starting"
     prefix = "degraded, " if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED else ""
-    details = rollout.reason or not_updated_in(rollout.waves)
+    details = rollout.reason or describe_not_updated(rollout.waves)
     return f"{prefix}rollout of revision {rollout.revision} is {state}" + (
         details and f": {details}"
     )

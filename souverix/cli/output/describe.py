@@ -18,7 +18,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import escape_unprintable
 from souverix.cli.output.times import duration_seconds, format_time_with_age
-from souverix.formatting import enum_name, format_duration, whole_numbers
+from souverix.formatting import enum_name, format_duration, normalize_numbers
 
 INDENT = "  "
 
@@ -88,7 +88,7 @@ def _field_lines(label: str, field: FieldDescriptor, value: Any, depth: int) -> 
 
 def _message_lines(value: Message, depth: int) -> Iterator[str]:
     if isinstance(value, (Struct, Value, ListValue)):
-        for line in write_yaml(whole_numbers(MessageToDict(value))).splitlines():
+        for line in write_yaml(normalize_numbers(MessageToDict(value))).splitlines():
             yield f"{INDENT * depth}{escape_unprintable(line)}"
     else:
         yield from describe(value, depth)

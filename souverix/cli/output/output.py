@@ -27,7 +27,7 @@ from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.table import NOTHING, RenderedCell, Table, Wide, key_columns
 from souverix.client.errors import ClientError, Refused
-from souverix.formatting import whole_numbers
+from souverix.formatting import normalize_numbers
 
 if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
@@ -96,7 +96,7 @@ class Output:
     def document(self, value: Mapping[str, Any]) -> None:
         """Prints one JSON or YAML document."""
         if self.format is Format.YAML:
-            text = write_yaml(whole_numbers(dict(value)))
+            text = write_yaml(normalize_numbers(dict(value)))
         else:
             text = _escape_json(json.dumps(value, indent=2, ensure_ascii=False))
         self._write(text)

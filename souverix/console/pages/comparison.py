@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from souverix.console.display import enum_label
-from souverix.formatting import whole_numbers
+from souverix.formatting import normalize_numbers
 from souverix.v1 import drift_pb2, node_pb2
 
 _PLAIN_NAME = re.compile(r'[^."\\\x00-\x20]+')
@@ -204,7 +204,7 @@ def _flatten(document: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, st
 def _format_value(value: Any) -> str:
     if isinstance(value, str):
         return value
-    return json.dumps(whole_numbers(value), ensure_ascii=False, sort_keys=True)
+    return json.dumps(normalize_numbers(value), ensure_ascii=False, sort_keys=True)
 
 
 def _is_listed(field: str, paths: set[str]) -> bool:

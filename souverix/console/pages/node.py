@@ -13,7 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.client import AsyncClient
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.client.rollouts import is_job
-from souverix.client.software import brought_by, software_of
+from souverix.client.software import build_software_rows, describe_step_targets
 from souverix.console.display import enum_label, parse_time
 from souverix.console.forms.action import ActionButton, get_denial_reason
 from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
@@ -102,9 +102,9 @@ async def show_node(
         "node": node,
         "live_details": live_details,
         "comparison": compare(node),
-        "installed": software_of(node),
+        "installed": build_software_rows(node),
         "writer": next(authors, ""),
-        "steps": [(step, brought_by(step)) for step in node.steps],
+        "steps": [(step, describe_step_targets(step)) for step in node.steps],
         "events": [event_row(event) for event in change_events],
         "lifecycle_events": [
             (event, _parse_document(event, lifecycle_pb2.LifecycleState()))

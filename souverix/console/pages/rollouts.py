@@ -11,7 +11,12 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient, Refused, StatusCode
-from souverix.client.rollouts import is_job, nodes_in, not_updated_in, updated_in
+from souverix.client.rollouts import (
+    count_updated_nodes,
+    count_wave_nodes,
+    describe_not_updated,
+    is_job,
+)
 from souverix.console.display import enum_label, humanize_message
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.lists import Columns, fetch_page
@@ -32,9 +37,9 @@ _COLUMNS: Columns = {
     "Since": lambda rollout: rollout.state_time,
     "Revision": lambda rollout: rollout.revision,
     "Content": lambda rollout: rollout.summary,
-    "Nodes": lambda rollout: nodes_in(*rollout.waves),
-    "Updated": lambda rollout: updated_in(*rollout.waves),
-    "Not updated": lambda rollout: not_updated_in(rollout.waves),
+    "Nodes": lambda rollout: count_wave_nodes(*rollout.waves),
+    "Updated": lambda rollout: count_updated_nodes(*rollout.waves),
+    "Not updated": lambda rollout: describe_not_updated(rollout.waves),
     "Reason": lambda rollout: rollout.reason,
 }
 _NODE_COLUMNS: Columns = {

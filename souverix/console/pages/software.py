@@ -7,12 +7,12 @@ from typing import Any
 
 from souverix.client import AsyncClient, Refused, StatusCode
 from souverix.client.vulnerabilities import (
-    fix_of,
+    count_unknown_nodes,
+    explain_finding,
+    format_finding_location,
+    format_fixed_version,
+    format_purl,
     is_vulnerability_id,
-    package_in,
-    place_of,
-    unknown_in,
-    why_of,
 )
 from souverix.console.lists import Columns, Listing, fetch_page
 from souverix.console.pages.vulnerabilities import exposure_label
@@ -57,7 +57,12 @@ async def find_package(
     )
     if is_vulnerability_id(request.purl):
         return await show_vulnerability(client, {**path, "id": request.purl}, query)
-    values: dict[str, Any] = {"request": request, "nodes": None, "error": "", "package": package_in}
+    values: dict[str, Any] = {
+        "request": request,
+        "nodes": None,
+        "error": "",
+        "package": format_purl,
+    }
     try:
         if request.purl:
             values["nodes"] = await _fetch_node_page(client, request, query)
@@ -84,18 +89,20 @@ async def show_vulnerability(
     values = {
         "request": request,
         "nodes": nodes,
-        "unknown": unknown_in(nodes.reply.counts),
-        "package": package_in,
-        "format_location": place_of,
-        "format_fix": fix_of,
+        "unknown": count_unknown_nodes(nodes.reply.counts),
+        "package": format_purl,
+        "format_location": format_finding_location,
+        "format_fix": format_fixed_version,
         "exposure_label": exposure_label,
-        "format_reason": why_of,
+        "format_reason": explain_finding,
     }
     return PageView("vulnerability", request.vulnerability, values, (request.domain,))
 
 
 async def _fetch_node_page(client: AsyncClient, request: Any, query: Mapping[str, str]) -> Listing:
     def total(reply: artifact_pb2.FindAffectedNodesResponse) -> int:
-        return unknown_in(reply.counts) if request.include_unknown else reply.counts.affected
+        return (
+            count_unknown_nodes(reply.counts) if request.include_unknown else reply.counts.affected
+        )
 
     return await fetch_page(client, request, query, COLUMNS, total=total)

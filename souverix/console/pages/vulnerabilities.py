@@ -6,7 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from souverix.client import AsyncClient
-from souverix.client.vulnerabilities import COUNTS, fixes_of, packages_of, places_of
+from souverix.client.vulnerabilities import (
+    COUNTS,
+    format_affected_components,
+    format_affected_packages,
+    format_fixed_versions,
+)
 from souverix.console.display import enum_label
 from souverix.console.lists import Columns, fetch_page
 from souverix.console.view import PageView
@@ -33,9 +38,9 @@ COLUMNS: Columns = {
     "Affected nodes": lambda vulnerability: vulnerability.affected_nodes,
     "Undecided nodes": lambda vulnerability: vulnerability.unknown_nodes,
     "Suppressed nodes": lambda vulnerability: vulnerability.suppressed_nodes,
-    "Location": places_of,
-    "Packages": packages_of,
-    "Fixed in": fixes_of,
+    "Location": format_affected_components,
+    "Packages": format_affected_packages,
+    "Fixed in": format_fixed_versions,
     "Summary": lambda vulnerability: vulnerability.summary,
 }
 

@@ -27,7 +27,7 @@ from souverix.cli.resources import Resource
 from souverix.client import AsyncClient, BadInput
 from souverix.console.forms.action import Field, Form, FormDraft, split_lines
 from souverix.console.resources.fields import build_fields
-from souverix.formatting import enum_name, format_exact_duration, whole_numbers
+from souverix.formatting import enum_name, format_exact_duration, normalize_numbers
 from souverix.trust.secret_values import PREFIX
 from souverix.v1.rollout_pb2 import RolloutWave
 
@@ -162,7 +162,7 @@ class ResourceEditor:
                 f"{component}:{key}={text}"
                 for component, component_spec in sorted(spec.components.items())
                 for key, text in flatten_config(
-                    whole_numbers(MessageToDict(component_spec.configuration))
+                    normalize_numbers(MessageToDict(component_spec.configuration))
                 )
                 if _is_plain_key(key.replace(".", ""))
             ]

@@ -27,7 +27,7 @@ from souverix.console.lists import Listing, fetch_page, paginate
 from souverix.console.resources.actions import build_resource_action
 from souverix.console.resources.editing import flatten_config
 from souverix.console.view import PageView
-from souverix.formatting import whole_numbers
+from souverix.formatting import normalize_numbers
 from souverix.v1 import domain_pb2
 
 #: The API sorts by name. Lists up to this length are fetched in full, so that the console can sort them by relevance.
@@ -285,7 +285,7 @@ def _display_value(field: Any, value: Any) -> Any:
     if isinstance(value, Timestamp):
         return value
     if isinstance(value, Struct):
-        return list(flatten_config(whole_numbers(MessageToDict(value))))
+        return list(flatten_config(normalize_numbers(MessageToDict(value))))
     if isinstance(value, Message) and not isinstance(value, Duration):
         return _field_rows(value)
     text = format_scalar(field, value) or ""

@@ -11,8 +11,8 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from souverix.diagnosis.findings import Finding, Outcome, Step
-from souverix.diagnosis.service import Service, why_not_here, why_unwritable
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
+from souverix.diagnosis.service import Service, explain_unbindable, explain_unwritable
 from souverix.node.errors import SettingsInvalid, StateDirUnusable
 from souverix.node.link.certificates import AgentCertificate, certificate_of
 from souverix.node.process import AGENT_KINDS, node_of
@@ -74,7 +74,7 @@ class Loaded:
 def load(installation: Installation) -> Loaded:
     """Raises OperatorActionRequired and StateUnavailable, as the start would."""
     settings, path = installation.settings(), installation.state_dir
-    if problem := why_unwritable(path):
+    if problem := explain_unwritable(path):
         raise StateDirUnusable(f"cannot use {path} as state directory: {problem}")
     keys = _agent_keys(path)
     node = node_of(settings, list(keys))
@@ -84,7 +84,7 @@ def load(installation: Installation) -> Loaded:
         kinds = (Kind.RELAY,) if installation.is_relay else AGENT_KINDS
         certificate = certificate_of(settings.tls, node, kinds)
     for setting, address in listeners_of(settings).items():
-        if problem := why_not_here(address):
+        if problem := explain_unbindable(address):
             raise SettingsInvalid(f"{setting} {address} cannot be bound: {problem}")
     try:
         import_exporters(settings.telemetry)
@@ -113,17 +113,21 @@ def warnings_about(settings: Settings) -> Iterator[Finding]:
         if program and not os.access(program, os.X_OK, effective_ids=True):
             message = f"{setting}: {program} is missing, or not executable"
             yield Finding(
-                Step.SETTINGS, Outcome.WARNING, message, "install it, or correct the path"
+                CheckStep.SETTINGS, CheckOutcome.WARNING, message, "install it, or correct the path"
             )
     if settings.applications.updaters and (problem := _why_no_applications(settings)):
         message = f"applications.directory: no application can be added: {problem}"
         cure = (
             "name a directory that only the updating process can write, or set use_updater_service"
         )
-        yield Finding(Step.SETTINGS, Outcome.WARNING, message, cure)
-    if settings.tls is not None and (problem := why_unwritable(settings.tls.certificate.parent)):
+        yield Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, cure)
+    if settings.tls is not None and (
+        problem := explain_unwritable(settings.tls.certificate.parent)
+    ):
         message = f"tls: the certificate cannot be renewed: {problem}"
-        yield Finding(Step.SETTINGS, Outcome.WARNING, message, "give the directory to that user")
+        yield Finding(
+            CheckStep.SETTINGS, CheckOutcome.WARNING, message, "give the directory to that user"
+        )
 
 
 def _why_no_applications(settings: Settings) -> str:
@@ -131,7 +135,7 @@ def _why_no_applications(settings: Settings) -> str:
     existing = next(filter(os.path.exists, (directory, *directory.parents)))
     if settings.use_updater_service:
         return why_unprotected(existing)
-    return why_unwritable(directory) or why_unprotected(existing, os.geteuid())
+    return explain_unwritable(directory) or why_unprotected(existing, os.geteuid())
 
 
 def _agent_keys(state_dir: Path) -> dict[str, bytes]:

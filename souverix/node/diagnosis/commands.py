@@ -12,7 +12,7 @@ import click
 from souverix.diagnosis.options import bundle_options, doctor_options, show_and_exit
 from souverix.diagnosis.redaction import WITHHELD, Redaction
 from souverix.diagnosis.service import SETTINGS_DIRECTORY
-from souverix.diagnosis.support_bundle import settings_in, write_bundle
+from souverix.diagnosis.support_bundle import read_redacted_settings, write_bundle
 from souverix.node.diagnosis.check import Installation, load, warnings_about
 from souverix.node.diagnosis.doctor import examine
 from souverix.node.diagnosis.pins import warnings_about_pins
@@ -114,7 +114,7 @@ def bundle_command(
         written = write_bundle(
             out,
             redaction,
-            settings=settings_in(installation.file, Settings, redaction)
+            settings=read_redacted_settings(installation.file, Settings, redaction)
             if installation.file
             else {},
             status=_status(installation),

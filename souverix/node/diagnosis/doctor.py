@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 
-from souverix.diagnosis.findings import Finding, Outcome, Step, first_failure
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding, first_failure
 from souverix.diagnosis.steps import Answer, Destination
-from souverix.diagnosis.walk import as_warnings, link_role, walk
+from souverix.diagnosis.walk import as_warnings, check_link_role, diagnose_destination
 from souverix.node.diagnosis.check import Installation, Loaded, load, warnings_about
 from souverix.node.diagnosis.pins import warnings_about_pins
 from souverix.node.errors import OperatorActionRequired, StateUnavailable
@@ -33,18 +33,20 @@ def examine(installation: Installation, timeout_s: float) -> list[Finding]:
             cure = f"correct the settings, or give user {user} access to the file"
             if isinstance(error.__cause__, FilesUnusable):
                 cure += "; a new machine gets its certificate by a token: souverix-node join"
-            return [Finding(Step.SETTINGS, Outcome.FAILED, str(error), cure)]
+            return [Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), cure)]
         settings = loaded.settings
         findings = [
-            Finding(Step.SETTINGS, Outcome.OK, f"{settings.node}, loaded as user {user}"),
+            Finding(CheckStep.SETTINGS, CheckOutcome.OK, f"{settings.node}, loaded as user {user}"),
             *warnings_about(settings),
             *warnings_about_pins(installation.file, settings),
         ]
         if settings.tls is not None:
             findings.append(key_finding(settings.tls.key))
-            if findings[-1].outcome is Outcome.FAILED:
+            if findings[-1].outcome is CheckOutcome.FAILED:
                 return [*findings, _running_program(installation)]  # each handshake would fail
-    test = partial(walk, environment=installation.service.environment, timeout_s=timeout_s)
+    test = partial(
+        diagnose_destination, environment=installation.service.environment, timeout_s=timeout_s
+    )
     with ThreadPoolExecutor() as pool:
         to_controller, *to_enrollment = pool.map(test, _destinations(installation, loaded))
     failure = first_failure(to_controller)
@@ -84,14 +86,14 @@ def _check_role(loaded: Loaded, answer: Answer) -> Finding:
     if answer.link.agent_key not in (b"", loaded.agent_key):
         node = loaded.settings.node
         return Finding(
-            Step.ROLE,
-            Outcome.FAILED,
+            CheckStep.ROLE,
+            CheckOutcome.FAILED,
             f"the controller has pinned another agent key of {node} than the one in the state directory",
             f"if the state directory was lost: souverixctl delete agent-key {node} --reason TEXT; "
             f"if another machine is {node}, "
             "give this one another id",
         )
-    return link_role(answer, "do what the message says")
+    return check_link_role(answer, "do what the message says")
 
 
 def _running_program(installation: Installation) -> Finding:
@@ -101,9 +103,9 @@ def _running_program(installation: Installation) -> Finding:
     if not is_running(state_dir):
         cure = f"systemctl enable --now {unit}; journalctl --unit {unit}" if unit else "start it"
         message = f"no {subject} runs with {state_dir}"
-        return Finding(Step.SERVICE, Outcome.FAILED, message, cure, subject)
+        return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, cure, subject)
     is_in_order, message = link_status(state_dir)
     if is_in_order:
-        return Finding(Step.SERVICE, Outcome.OK, message, subject=subject)
+        return Finding(CheckStep.SERVICE, CheckOutcome.OK, message, subject=subject)
     cure = "it tries again by itself; restart it if it hangs, or if its settings have changed since its start"
-    return Finding(Step.SERVICE, Outcome.FAILED, message, cure, subject)
+    return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, cure, subject)

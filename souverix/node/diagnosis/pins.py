@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from souverix.diagnosis.findings import Finding, Outcome, Step
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.pin_files import pins_file_of, why_unprotected
@@ -32,7 +32,9 @@ def warnings_about_pins(settings_file: Path | None, settings: Settings) -> Itera
             message = f"{file} has no signer for the component {name}, so any release is installed"
             yield _warning(message, "add it to the components of a signer")
         elif problem := _reported_problem(Path(settings.state_dir), name):
-            yield _warning(f"{name} gets no release: {problem}", "see docs/security/supply-chain.md")
+            yield _warning(
+                f"{name} gets no release: {problem}", "see docs/security/supply-chain.md"
+            )
 
 
 def _reported_problem(state_dir: Path, component: str) -> str:
@@ -44,4 +46,4 @@ def _reported_problem(state_dir: Path, component: str) -> str:
 
 
 def _warning(message: str, cure: str) -> Finding:
-    return Finding(Step.SETTINGS, Outcome.WARNING, message, cure)
+    return Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, cure)

@@ -6,7 +6,7 @@ import io
 from collections.abc import Sequence
 from pathlib import Path
 
-from souverix.diagnosis.logs import end_of_log
+from souverix.diagnosis.logs import read_log_tail
 from souverix.node.errors import CommandRefused, DiskUnwritable
 from souverix.node.host.packages import Blob, split_into_chunks
 from souverix.node.storage.node_secrets import NodeSecrets
@@ -40,7 +40,7 @@ class CollectedLogs:
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w:gz") as tar:
             for source in self._sources:
-                text = end_of_log(source).decode(errors="surrogateescape")
+                text = read_log_tail(source).decode(errors="surrogateescape")
                 content = self._secrets.masked(text).encode(errors="surrogateescape")
                 entry = tarfile.TarInfo(source.lstrip("/"))
                 entry.size = len(content)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.known_good import good_state_of
+from souverix.known_good import extract_known_good_state
 from souverix.node.clock import US_PER_S, Clock, first_set, timestamp
 from souverix.node.errors import StateUnavailable
 from souverix.node.host.inventory import Host, Observed, change_digest, evaluate_health, observe
@@ -140,7 +140,7 @@ class Reporter:
         if always or needs_report(
             fingerprint, self.identity.reported_state(), self.max_report_age_s
         ):
-            good = good_state_of(state)
+            good = extract_known_good_state(state)
             if good is None and (good := self.identity.known_good()) is not None:
                 state.last_known_good.CopyFrom(good)
             self._truncate(state)

@@ -20,7 +20,7 @@ from unittest.mock import patch
 import httpx
 
 from souverix.client import Client, Context
-from souverix.client.rollouts import nodes_in
+from souverix.client.rollouts import count_wave_nodes
 from souverix.fleetsim.fleet import node_names
 from souverix.trust.identity import Kind
 from souverix.v1 import (
@@ -307,8 +307,8 @@ def _roll_out(stage: Stage) -> None:
     def is_at_rest() -> bool:
         request = rollout_pb2.GetRolloutRequest(name=f"domains/{REGION}/policies/codecs")
         counts = stage.client().call(request).rollout.waves
-        is_counted = nodes_in(*counts) == sum(count for count, *_ in SIMULATED.values())
-        return is_counted and counts[0].soaking == nodes_in(counts[0])
+        is_counted = count_wave_nodes(*counts) == sum(count for count, *_ in SIMULATED.values())
+        return is_counted and counts[0].soaking == count_wave_nodes(counts[0])
 
     wait_until(is_at_rest, "the first wave soaks in all domains")
 

@@ -159,7 +159,7 @@ def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
         shutil.rmtree(root / lost)
 
     unit = {"LoadState": "loaded", "User": SERVICE.pw_name}
-    monkeypatch.setattr("souverix.diagnosis.service._properties_of", lambda _: unit)
+    monkeypatch.setattr("souverix.diagnosis.service._read_unit_properties", lambda _: unit)
     monkeypatch.setattr("souverix.diagnosis.service.SETTINGS_DIRECTORY", root / "etc")
     monkeypatch.setattr(restore, "DATA_ROOT", root / "lib")
     [key] = (root / "offline").glob("backup-key*")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.diagnosis.findings import Outcome
+from souverix.diagnosis.findings import CheckOutcome
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.key_status import key_finding
 from souverix.node.link.link_status import LinkStatus
@@ -22,7 +22,7 @@ def test_a_key_in_a_file_and_a_move_that_waits(tmp_path: Path) -> None:
     file.write_bytes(to_pem(new_tls_key()))
     assert key_finding(file).message == f"in the file {file}"
     (tmp_path / TPM_KEYS_FILE).touch()
-    assert key_finding(file).outcome is Outcome.WARNING
+    assert key_finding(file).outcome is CheckOutcome.WARNING
 
 
 def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> None:
@@ -39,7 +39,7 @@ def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_pat
     ):
         fault()
         found = key_finding(file)
-        assert found.outcome is Outcome.FAILED
+        assert found.outcome is CheckOutcome.FAILED
         assert cure in found.cure
 
 

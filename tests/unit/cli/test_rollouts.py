@@ -9,7 +9,7 @@ from google.protobuf.json_format import MessageToDict
 
 from souverix.cli.commands.fleet.strategy import parse_wave
 from souverix.client.errors import BadInput
-from souverix.client.rollouts import cut_off_notes, prune_blockers
+from souverix.client.rollouts import disconnected_domain_warnings, prune_blockers
 from souverix.v1 import artifact_pb2, job_pb2, policy_pb2, rollout_pb2, supply_chain_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from souverix.v1.rollout_pb2 import Rollout, RolloutWave
@@ -167,7 +167,9 @@ async def test_status_does_not_count_updates_in_progress_as_failures(
 
 
 def test_a_zone_that_is_cut_off_does_not_claim_that_the_others_stand_still() -> None:
-    (note,) = cut_off_notes([rollout_pb2.RolloutDomain(domain="a", unreachable=True)])
+    (note,) = disconnected_domain_warnings(
+        [rollout_pb2.RolloutDomain(domain="a", unreachable=True)]
+    )
     assert "the last known status" in note
 
 

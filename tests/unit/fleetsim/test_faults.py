@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from souverix.fleetsim.faults import SCENARIOS, FaultProfile, Misbehaviour, faults_of
+from souverix.fleetsim.faults import SCENARIOS, FaultProfile, Misbehaviour, generate_faults
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 
 NODES = [f"n{number}" for number in range(1000)]
@@ -15,16 +15,16 @@ NODES = [f"n{number}" for number in range(1000)]
 @pytest.mark.parametrize("name", list(SCENARIOS))
 def test_the_same_seed_gives_the_same_fleet_and_another_seed_another(name: str) -> None:
     scenario = SCENARIOS[name]
-    first = [faults_of(scenario, 1, node) for node in NODES]
-    assert first == [faults_of(scenario, 1, node) for node in NODES]
-    other = [faults_of(scenario, 2, node) for node in NODES]
+    first = [generate_faults(scenario, 1, node) for node in NODES]
+    assert first == [generate_faults(scenario, 1, node) for node in NODES]
+    other = [generate_faults(scenario, 2, node) for node in NODES]
     assert first != other
 
 
 @pytest.mark.parametrize("name", list(SCENARIOS))
 def test_shares_are_as_the_scenario_says(name: str) -> None:
     scenario = SCENARIOS[name]
-    profiles = [faults_of(scenario, 1, node) for node in NODES]
+    profiles = [generate_faults(scenario, 1, node) for node in NODES]
     shares = (
         (scenario.cut_share, sum(bool(t.cut_every_s) for t in profiles)),
         (scenario.slow_share, sum(bool(t.late_s) for t in profiles)),
@@ -40,7 +40,7 @@ def test_shares_are_as_the_scenario_says(name: str) -> None:
 
 
 def test_every_kind_of_misbehaviour_occurs() -> None:
-    found = {faults_of(SCENARIOS["unruly"], 1, node).misbehaviour for node in NODES}
+    found = {generate_faults(SCENARIOS["unruly"], 1, node).misbehaviour for node in NODES}
     assert found == set(Misbehaviour)
 
 
@@ -58,11 +58,11 @@ def test_outages_come_again_and_are_foretold() -> None:
 
 def test_no_outage_takes_more_than_half_of_the_time() -> None:
     for node in NODES:
-        faults = faults_of(SCENARIOS["outages"], 4, node)
+        faults = generate_faults(SCENARIOS["outages"], 4, node)
         assert not faults.cut_every_s or faults.cut_for_s <= faults.cut_every_s / 2
 
 
 @pytest.mark.parametrize("name", list(SCENARIOS))
 def test_a_slow_node_leaves_a_busy_controller_time_for_the_handshake(name: str) -> None:
-    late_s = max(faults_of(SCENARIOS[name], 1, node).late_s for node in NODES)
+    late_s = max(generate_faults(SCENARIOS[name], 1, node).late_s for node in NODES)
     assert HANDSHAKE_TIMEOUT_S - 2 * late_s >= 2.0, "the challenge and the welcome are both late"

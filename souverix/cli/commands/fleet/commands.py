@@ -49,7 +49,7 @@ from souverix.formatting import (
     format_duration,
     format_exact_duration,
     format_whole_duration,
-    whole_numbers,
+    normalize_numbers,
 )
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2, node_pb2
@@ -80,7 +80,7 @@ def _format_counts(states: Mapping[str, int]) -> str:
 
 def _format_result(delivery: command_pb2.Delivery) -> str:
     """Formats a node's error message, or its output as "key=value" pairs."""
-    outputs = sorted(whole_numbers(dict(delivery.output)).items())
+    outputs = sorted(normalize_numbers(dict(delivery.output)).items())
     text = ", ".join(f"{key}={value}" for key, value in outputs if value not in ("", None))
     return delivery.error_message or text
 

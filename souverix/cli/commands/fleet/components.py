@@ -27,7 +27,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
-from souverix.client.vulnerabilities import is_vulnerability_id, unknown_in
+from souverix.client.vulnerabilities import count_unknown_nodes, is_vulnerability_id
 from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2, vulnerability_pb2
@@ -166,7 +166,7 @@ def _print_counts(
         f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} "
         f"unaffected{suppressed}; unknown: {text or 'none'}"
     )
-    if unknown_in(counts) and not option_values["include_unknown"]:
+    if count_unknown_nodes(counts) and not option_values["include_unknown"]:
         session.output.note(
             "use --unknown to list the nodes with unknown exposure and the reason for each"
         )

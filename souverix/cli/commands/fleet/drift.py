@@ -36,7 +36,7 @@ from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import Refused
 from souverix.client.software import component_field
-from souverix.formatting import counted, format_duration, whole_numbers
+from souverix.formatting import counted, format_duration, normalize_numbers
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
@@ -345,5 +345,5 @@ def _format_policy_age(difference: drift_pb2.PolicyDrift) -> str:
 
 
 def _format_value(value: Value) -> str:
-    decoded = whole_numbers(MessageToDict(value))
+    decoded = normalize_numbers(MessageToDict(value))
     return decoded if isinstance(decoded, str) else json.dumps(decoded, ensure_ascii=False)

@@ -12,7 +12,7 @@ from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, scoped_id
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
-from souverix.client.rollouts import not_updated_in
+from souverix.client.rollouts import describe_not_updated
 from souverix.settings.options import option
 from souverix.v1 import command_pb2, job_pb2
 
@@ -40,7 +40,7 @@ JOBS = Resource(
         "ACTION": "rollout.summary",
         "STATE": "rollout.state",
         "DONE": lambda job: format_rollout_progress(job.rollout),
-        "REMAINING": lambda job: not_updated_in(job.rollout.waves),
+        "REMAINING": lambda job: describe_not_updated(job.rollout.waves),
         Minor("UPDATED BY"): "update_principal",
         Minor("AGE"): "create_time",
         "REASON": "rollout.reason",

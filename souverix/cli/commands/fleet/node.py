@@ -47,13 +47,13 @@ from souverix.cli.results import (
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.client.software import (
-    brought_by,
+    build_software_rows,
     component_field,
     declared_versions,
+    describe_step_targets,
     reported_versions,
-    software_of,
 )
-from souverix.formatting import counted, enum_field_name, whole_numbers
+from souverix.formatting import counted, enum_field_name, normalize_numbers
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
 from souverix.trust.documents import document_of, sha256_digest
@@ -111,7 +111,11 @@ def _format_declared_value(event: history_pb2.NodeEvent, field: str) -> str:
 
 
 def _format_value(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(whole_numbers(value), ensure_ascii=False)
+    return (
+        value
+        if isinstance(value, str)
+        else json.dumps(normalize_numbers(value), ensure_ascii=False)
+    )
 
 
 def _format_last_update(component: node_pb2.ComponentState) -> str:
@@ -127,7 +131,7 @@ ROLLOUT_STEP_COLUMNS: Columns = {
     "ROLLOUT": lambda step: options.short_name(step.source),
     "REVISION": "revision",
     "STATE": lambda step: status_cell(step.state.upper()),
-    "TARGET": brought_by,
+    "TARGET": describe_step_targets,
     Minor("STARTED"): "start_time",
     "SINCE": "update_time",
     "REASON": "reason",
@@ -330,7 +334,7 @@ def _show_software(session: Session, node: node_pb2.Node) -> None:
     """Prints the node's operating system, containers, firmware and other components, with their verification
     results.
     """
-    software = software_of(node)
+    software = build_software_rows(node)
     if not software:
         return
     rows: list[list[Cell]] = [

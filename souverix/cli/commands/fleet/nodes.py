@@ -43,7 +43,7 @@ from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
 from souverix.client.errors import POLICIES_NOT_CURRENT, Refused
 from souverix.client.software import declared_versions, format_versions, reported_versions
-from souverix.formatting import enum_field_name, is_linked, is_out_of_touch
+from souverix.formatting import enum_field_name, is_linked, is_node_unreachable
 from souverix.settings.options import option
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -88,7 +88,7 @@ def format_last_seen(node: node_pb2.Node) -> str:
 def format_health(node: node_pb2.Node) -> Cell:
     """Formats the reported health, prefixed with "was" if the node is not known to be connected."""
     runtime = node.actual_state.runtime
-    if runtime.health and is_out_of_touch(node.connectivity):
+    if runtime.health and is_node_unreachable(node.connectivity):
         return f"was {enum_field_name(runtime, 'health')}"
     return enum_cell(runtime, "health")
 

@@ -6,7 +6,13 @@ from collections.abc import Sequence
 
 from souverix.cli.results import Columns, enum_cell, format_row, scoped_id, show_table
 from souverix.cli.session import Session
-from souverix.client.rollouts import cut_off_notes, is_job, nodes_in, not_updated_in, updated_in
+from souverix.client.rollouts import (
+    count_updated_nodes,
+    count_wave_nodes,
+    describe_not_updated,
+    disconnected_domain_warnings,
+    is_job,
+)
 from souverix.formatting import counted
 from souverix.v1 import rollout_pb2
 
@@ -64,7 +70,7 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
             "the policy has no rollout strategy, so nodes are updated only by drift correction or "
             "`command apply-desired`; use `get drift` to find out-of-date nodes"
         )
-    if not nodes_in(*rollout.waves):
+    if not count_wave_nodes(*rollout.waves):
         return
     if not is_job(rollout) and rollout.target_revision not in ("", rollout.revision):
         output.line(f"progress toward revision {rollout.target_revision}:")
@@ -84,7 +90,7 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     output.table(("WAVE", "UPDATED", *columns), rows, "")
     totals = (
         f"updated: {format_rollout_progress(rollout)}",
-        not_updated_in(rollout.waves),
+        describe_not_updated(rollout.waves),
         f"{rollout.used} unavailable (limit {rollout.budget})",
     )
     output.note("; ".join(filter(None, totals)))
@@ -107,14 +113,14 @@ def show_rollout_details(
     omitted = {"domain": len(report.domains) - limit, "node": report.node_count - len(report.nodes)}
     if more := [counted(number, f"more {noun}") for noun, number in omitted.items() if number > 0]:
         output.note(f"{' and '.join(more)} not shown; raise --limit")
-    for note in (*report.warnings, *cut_off_notes(report.domains)):
+    for note in (*report.warnings, *disconnected_domain_warnings(report.domains)):
         output.warn(note)
 
 
 def format_rollout_progress(rollout: rollout_pb2.Rollout) -> str:
     """Formats updated and total node counts, such as "3/5". Returns an empty string if there are no nodes."""
-    nodes = nodes_in(*rollout.waves)
-    return f"{updated_in(*rollout.waves)}/{nodes}" if nodes else ""
+    nodes = count_wave_nodes(*rollout.waves)
+    return f"{count_updated_nodes(*rollout.waves)}/{nodes}" if nodes else ""
 
 
 def _show_domains(
@@ -138,7 +144,7 @@ def _format_wave_name(strategy: rollout_pb2.RolloutStrategy, index: int) -> str:
 
 def _draw_progress_bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
     """Draws a progress bar for a wave, such as "█████░░░░░ 50%"."""
-    updated, nodes = updated_in(counts), nodes_in(counts)
+    updated, nodes = count_updated_nodes(counts), count_wave_nodes(counts)
     filled = BAR_WIDTH * updated // nodes if nodes else 0
     share = f" {100 * updated // nodes}%" if nodes else ""
     return f"{'█' * filled}{'░' * (BAR_WIDTH - filled)}{share}"

@@ -26,7 +26,12 @@ from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
-from souverix.client.rollouts import cut_off_notes, is_at_rest, is_job, not_updated_in
+from souverix.client.rollouts import (
+    describe_not_updated,
+    disconnected_domain_warnings,
+    is_at_rest,
+    is_job,
+)
 from souverix.settings.options import Decorator, option
 from souverix.v1 import policy_pb2, rollout_pb2
 
@@ -43,7 +48,7 @@ ROLLOUTS = Resource(
         "CONTENT": "summary",
         "STATE": "state",
         "UPDATED": format_rollout_progress,
-        "REMAINING": lambda rollout: not_updated_in(rollout.waves),
+        "REMAINING": lambda rollout: describe_not_updated(rollout.waves),
         Minor("SINCE"): "state_time",
         "REASON": "reason",
         Wide("STABLE"): "stable_revision",
@@ -204,7 +209,7 @@ def _add_action(
 def _warn_about_partitions(session: Session, name: str) -> None:
     with suppress(Refused):  # The write has succeeded, so the command must not fail.
         report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
-        for note in cut_off_notes(report.domains):
+        for note in disconnected_domain_warnings(report.domains):
             session.output.warn(note)
 
 

@@ -19,13 +19,13 @@ from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.client.vulnerabilities import (
     COUNTS,
-    fix_of,
-    fixes_of,
-    package_in,
-    packages_of,
-    place_of,
-    places_of,
-    why_of,
+    explain_finding,
+    format_affected_components,
+    format_affected_packages,
+    format_finding_location,
+    format_fixed_version,
+    format_fixed_versions,
+    format_purl,
 )
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import option
@@ -49,15 +49,15 @@ def _format_node_counts(vulnerability: vulnerability_pb2.Vulnerability) -> str:
 
 def _format_reason(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
     end = format_due_time(finding.suppression, "expire_time")
-    return why_of(finding) + (end and f", expires {end}")
+    return explain_finding(finding) + (end and f", expires {end}")
 
 
 VULNERABILITY_COLUMNS: Columns = {
     **field_columns("id", "severity", "exposure"),
     "NODES": _format_node_counts,
-    "FOUND IN": places_of,
-    "PACKAGES": packages_of,
-    "FIXED IN": fixes_of,
+    "FOUND IN": format_affected_components,
+    "PACKAGES": format_affected_packages,
+    "FIXED IN": format_fixed_versions,
     "REASON": lambda vulnerability: "; ".join(
         dict.fromkeys(filter(None, map(_format_reason, vulnerability.findings)))
     ),
@@ -65,10 +65,10 @@ VULNERABILITY_COLUMNS: Columns = {
     Minor("SUMMARY"): "summary",
 }
 FINDING_COLUMNS: Columns = {
-    "PACKAGE": lambda finding: package_in(finding.purl),
-    "FOUND IN": place_of,
+    "PACKAGE": lambda finding: format_purl(finding.purl),
+    "FOUND IN": format_finding_location,
     **field_columns("exposure", "nodes"),
-    "FIXED IN": fix_of,
+    "FIXED IN": format_fixed_version,
     "REASON": _format_reason,
     "ARTIFACT": lambda finding: options.short_name(finding.artifact),
 }

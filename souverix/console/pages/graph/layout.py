@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from souverix.console.pages.graph.fleet import HEALTHS, FleetGraph, edge_health, edge_source
-from souverix.formatting import joint_health
+from souverix.formatting import aggregate_health
 from souverix.v1 import graph_pb2
 from souverix.v1.domain_pb2 import Domain
 
@@ -268,7 +268,7 @@ class GraphLayout:
             lane_x = x + LANE * (_allocate_lane(lanes, span) + 1)
             bend = 6 if from_y < to_y else -6
             path = f"M{start.right} {from_y}H{lane_x - 6}q6 0 6 {bend}V{to_y - bend}q0 {bend} -6 {bend}H{end.right}"
-            health = HEALTHS[graph_pb2.EdgeHealthState.Value(joint_health(traffic[key]))]
+            health = HEALTHS[graph_pb2.EdgeHealthState.Value(aggregate_health(traffic[key]))]
             self.flows.append(TrafficFlow(*key, health, path, lane_x, (from_y + to_y) // 2))
         return x + LANE * len(lanes) + 4
 

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from souverix.client.rollouts import nodes_in
+from souverix.client.rollouts import count_wave_nodes
 from souverix.v1 import rollout_pb2
 from tests.components import app
 from tests.unit.controller.features.rollouts.two_people import (
@@ -58,7 +58,7 @@ async def test_a_share_tells_only_of_the_domains_own_nodes(served: Controller) -
         await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)
     ).rollout
     reports = await pages(served.stub.ExplainRollout, rollout_pb2.ExplainRolloutRequest(name=SHARE))
-    assert (nodes_in(*share.waves), share.state) == (2, rollout_pb2.ROLLOUT_STATE_PAUSED)
+    assert (count_wave_nodes(*share.waves), share.state) == (2, rollout_pb2.ROLLOUT_STATE_PAUSED)
     assert [node.node for each in reports for node in each.nodes] == ["n1", "n2"]
     assert "foreign" not in f"{share} {reports}"
     for name, code in (

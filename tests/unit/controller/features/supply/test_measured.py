@@ -13,7 +13,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE
-from souverix.client.software import software_of
+from souverix.client.software import build_software_rows
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, drift_pb2, node_pb2, supply_chain_pb2
 from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, start, step_state
@@ -167,7 +167,7 @@ async def test_a_twin_shows_system_containers_and_firmware_and_only_a_real_prove
 
     node = await twin(root)
 
-    assert [(row.kind, row.verdict, row.origin) for row in software_of(node)] == [
+    assert [(row.kind, row.verdict, row.origin) for row in build_software_rows(node)] == [
         ("os image", "VERIFIED", "signed by factory"),
         ("firmware", "VERIFIED", "signed by factory"),
         ("container image", "VERIFIED", "signed by build-system, provenance by build-system"),

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from controller.fleet.supply.platforms import build_platform_list
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
-from souverix.client.software import software_of
+from souverix.client.software import build_software_rows
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
@@ -81,7 +81,7 @@ async def test_verdict_and_twin_say_if_only_the_content_is_signed(root: Controll
         await root.write(
             Key("global", "nodes/n1", ACTUAL_STATE), node_pb2.ActualState(components=[installed])
         )
-        (row,) = software_of(
+        (row,) = build_software_rows(
             (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
         )
         assert (artifact.verdict.state, row.verdict) == (VERIFIED, "VERIFIED")
