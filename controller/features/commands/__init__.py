@@ -1,4 +1,4 @@
-"""Commands to nodes."""
+"""Commands that users send to nodes."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from souverix.v1 import command_pb2
 
 
 def install(host: Host) -> None:
-    """Serves commands. The links of nodes deliver them."""
+    """Registers CommandService. The commands themselves are delivered over node links."""
     host.serve(command_pb2, CommandService(host.replica))

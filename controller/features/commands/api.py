@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 
 from controller.auth.authorizer import DomainVisibility, is_always_visible
 from controller.auth.caller import Caller
-from controller.features.commands.targets import forecast, matching_nodes
-from controller.features.commands.waits import Forecaster
+from controller.features.commands.targets import find_matching_nodes, forecast_targets
+from controller.features.commands.waits import DeliveryForecaster
 from controller.features.nodes.reads import snapshot_of
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.issuing import build_command_facts, derive_command_id
@@ -52,11 +52,11 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 
-#: Highest possible timestamp. Subtracting from it sorts the newest first.
+#: The highest possible HLC timestamp. Subtracting a timestamp from it gives a newest-first sort key.
 MAX_STAMP = 2**64 - 1
 
-#: With `failures_first`, these states follow all others.
-_RANKS = {
+#: Sort rank of each delivery state for `failures_first`. Unlisted states are failures and have rank 0.
+_FAILURES_FIRST_RANKS = {
     command_pb2.DELIVERY_STATE_PENDING: 1,
     command_pb2.DELIVERY_STATE_DISPATCHED: 1,
     command_pb2.DELIVERY_STATE_CANCELLED: 2,
@@ -65,7 +65,7 @@ _RANKS = {
 
 
 class CommandService(ServicePart):
-    """The service of one replica."""
+    """Implements the CommandService RPCs."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
@@ -74,25 +74,26 @@ class CommandService(ServicePart):
     async def issue_command(
         self, request: command_pb2.IssueCommandRequest, caller: Caller
     ) -> command_pb2.IssueCommandResponse:
-        """Issues a command."""
+        """Issues a command to the target nodes. A retry with the same request ID returns the original command."""
         self._replica.require_leader()
         command_id = derive_command_id(
             caller.principal, request.request_id or secrets.token_hex(16)
         )
         subject = command_subject(command_id)
-        sees = self._replica.authorizer.sees(caller)
-        issued = {
+        is_visible = self._replica.authorizer.sees(caller)
+        existing_targets = {
             domain: tuple(part.body().nodes)
             for domain, part in command_facts(self._state, command_id)
-            if sees(domain)
+            if is_visible(domain)
         }
-        nodes_by_domain = issued or await self._resolved(request.targets)
+        nodes_by_domain = existing_targets or await self._resolved(request.targets)
         now_ms = wall_clock_ms()
-        forecaster = Forecaster(self._replica, now_ms)
+        forecaster = DeliveryForecaster(self._replica, now_ms)
         latest_ms = max(
-            forecaster.latest_ms(*each, request.semantics) for each in nodes_by_domain.items()
+            forecaster.latest_ms(*domain_nodes, request.semantics)
+            for domain_nodes in nodes_by_domain.items()
         )
-        facts = build_command_facts(
+        records = build_command_facts(
             request,
             command_id,
             nodes_by_domain,
@@ -103,50 +104,58 @@ class CommandService(ServicePart):
         )
 
         def decide(context: WriteContext) -> None:
-            existing = context.proposal.winner(Key(next(iter(facts)), subject, COMMAND))
+            existing = context.proposal.winner(Key(next(iter(records)), subject, COMMAND))
             if existing is not None:
-                # Commands are kept longer than request ids, so a repeat must be checked against the
-                # command.
+                # Commands are retained longer than request IDs, so check a retry against the stored command.
                 require_same_request(
                     existing.request_digest, request.request_id, context.request_digest
                 )
                 return
-            for domain, fact in facts.items():
+            for domain, record in records.items():
                 if request.override_constraints:
                     authorizer = self._replica.authorizer
-                    fact.override_domain = authorizer.topmost(OVERRIDING_ROLE, caller, domain)
-                context.write(domain, subject, COMMAND, fact)
+                    record.override_domain = authorizer.topmost(OVERRIDING_ROLE, caller, domain)
+                context.write(domain, subject, COMMAND, record)
             if request.override_constraints:
-                audit_override(context, caller, facts, subject, request.override_constraints)
+                audit_override(context, caller, records, subject, request.override_constraints)
 
-        def show(current_facts: Facts, reply: command_pb2.IssueCommandResponse) -> None:
-            reply.command.CopyFrom(_view(current_facts, command_id, facts, sees))
-            if issued:
-                self._add_waits(reply.command, sees)
+        def fill_reply(current_facts: Facts, reply: command_pb2.IssueCommandResponse) -> None:
+            reply.command.CopyFrom(_require_command(current_facts, command_id, records, is_visible))
+            if existing_targets:
+                self._add_waits(reply.command, is_visible)
             else:
                 expire_ms = reply.command.expire_time.ToMilliseconds()
-                for each in nodes_by_domain.items():
-                    reply.command.waits.extend(forecaster.waits(*each, expire_ms))
+                for domain_nodes in nodes_by_domain.items():
+                    reply.command.waits.extend(forecaster.waits(*domain_nodes, expire_ms))
 
-        domain = next(iter(facts))
+        domain = next(iter(records))
         reply: command_pb2.IssueCommandResponse = await write(
-            self._replica, request, caller, domain, subject, decide, show, needs_authority=False
+            self._replica,
+            request,
+            caller,
+            domain,
+            subject,
+            decide,
+            fill_reply,
+            needs_authority=False,
         )
         if request.validate_only:
-            snapshot = await self._snapshot(list(facts))
+            snapshot = await self._snapshot(list(records))
             reply.forecasts.extend(
-                forecast(snapshot, self._state, command_from_fact(domain, fact, snapshot.now_ms))
-                for domain, fact in facts.items()
+                forecast_targets(
+                    snapshot, self._state, command_from_fact(domain, record, snapshot.now_ms)
+                )
+                for domain, record in records.items()
             )
         return reply
 
     def _add_waits(self, command: command_pb2.Command, sees: DomainVisibility) -> None:
-        """Adds what the pending targets of a committed command wait for."""
+        """Fills in `command.waits` with the reasons why deliveries of a committed command are still pending."""
         if not command.deliveries.pending:
             return
-        forecaster = Forecaster(self._replica, command.issue_time.ToMilliseconds())
+        forecaster = DeliveryForecaster(self._replica, command.issue_time.ToMilliseconds())
         for domain, part in command_facts(self._state, command.id):
-            pending = [
+            pending_nodes = [
                 node
                 for node in (part.body().nodes if sees(domain) else ())
                 if get_delivery_state(
@@ -155,18 +164,18 @@ class CommandService(ServicePart):
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
             expire_ms = command.expire_time.ToMilliseconds()
-            command.waits.extend(forecaster.waits(domain, pending, expire_ms))
+            command.waits.extend(forecaster.waits(domain, pending_nodes, expire_ms))
 
     async def _resolved(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
-        """Returns the ids of the target nodes by domain. Raises what `resolve` raises."""
+        """Returns the target node IDs, grouped by domain. Propagates errors from `resolve_targets`."""
         if targets.filter:
             if targets.nodes:
-                raise InvalidField("targets.filter", "cannot be given with nodes")
+                raise InvalidField("targets.filter", "cannot be combined with a list of nodes")
             scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
             domains = DomainScope(self._replica, targets if targets.domain else scope).domains()
-            node_ids = matching_nodes(await self._snapshot(domains), domains, targets.filter)
+            node_ids = find_matching_nodes(await self._snapshot(domains), domains, targets.filter)
             if not node_ids:
-                raise NotFound("no node matches the filter; see `ListNodes` with the same filter")
+                raise NotFound("no nodes match the filter")
             targets = command_pb2.Targets(nodes=node_ids)
         return resolve_targets(self._state, self._own_domain, targets)
 
@@ -177,17 +186,18 @@ class CommandService(ServicePart):
     async def cancel_command(
         self, request: command_pb2.CancelCommandRequest, caller: Caller
     ) -> command_pb2.CancelCommandResponse:
-        """Asks to stop a command."""
+        """Requests cancellation of a command's unfinished deliveries."""
         command_id = parse_resource_id(request.name, "commands")
         check_text(request.reason, "reason")
-        _view(self._state, command_id)
+        _require_command(self._state, command_id)
 
         def decide(context: WriteContext) -> None:
-            command = _view(context.proposal, command_id)
+            command = _require_command(context.proposal, command_id)
             check_etag(request.etag, command.etag, request.name)
             if command.done:
                 raise WrongState(
-                    f"{request.name} is done; there is nothing to stop", subject=request.name
+                    f"cannot cancel {request.name}: the command has already finished",
+                    subject=request.name,
                 )
             cancel_request = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
             for domain in self._cancellable(context, command_id):
@@ -195,8 +205,8 @@ class CommandService(ServicePart):
                 if context.proposal.winner(key) is None:
                     context.write(*key, cancel_request)
 
-        def show(facts: Facts, reply: command_pb2.CancelCommandResponse) -> None:
-            reply.command.CopyFrom(_view(facts, command_id))
+        def fill_reply(facts: Facts, reply: command_pb2.CancelCommandResponse) -> None:
+            reply.command.CopyFrom(_require_command(facts, command_id))
 
         domain = next(domain for domain, _ in command_facts(self._state, command_id))
         return await write(
@@ -206,7 +216,7 @@ class CommandService(ServicePart):
             domain,
             request.name,
             decide,
-            show,
+            fill_reply,
             needs_authority=False,
         )
 
@@ -214,7 +224,7 @@ class CommandService(ServicePart):
         self, request: command_pb2.GetCommandRequest, caller: Caller
     ) -> command_pb2.GetCommandResponse:
         """Returns one command."""
-        command = _view(self._state, parse_resource_id(request.name, "commands"))
+        command = _require_command(self._state, parse_resource_id(request.name, "commands"))
         self._add_waits(command, self._replica.authorizer.sees(caller))
         return command_pb2.GetCommandResponse(command=command)
 
@@ -222,18 +232,18 @@ class CommandService(ServicePart):
         self, request: command_pb2.ListCommandsRequest, caller: Caller
     ) -> command_pb2.ListCommandsResponse:
         """Returns a page of commands, newest first."""
-        covers = domain_filter(self._replica, request)
+        in_scope = domain_filter(self._replica, request)
         sort_keys = (
             f"{MAX_STAMP - stamp:020d}/{command_id}"
-            for stamp, command_id in list_command_ids(self._state, covers)
+            for stamp, command_id in list_command_ids(self._state, in_scope)
         )
-        sees = self._replica.authorizer.sees(caller)
+        is_visible = self._replica.authorizer.sees(caller)
         reply: command_pb2.ListCommandsResponse = paginate(
             request,
             sort_keys,
-            lambda sort_key: self._listed(request, sort_key.partition("/")[2], sees),
+            lambda sort_key: self._listed(request, sort_key.partition("/")[2], is_visible),
         )
-        await self._audit_logs(caller, request, (each.delivery for each in reply.commands))
+        await self._audit_logs(caller, request, (command.delivery for command in reply.commands))
         return reply
 
     async def list_deliveries(
@@ -241,21 +251,23 @@ class CommandService(ServicePart):
     ) -> command_pb2.ListDeliveriesResponse:
         """Returns a page of deliveries. Raises `NotFound` if the command is unknown."""
         command_id = parse_resource_id(request.name, "commands")
-        targets = {each.node: each for each in list_targets(self._state, command_id)}
+        targets = {target.node: target for target in list_targets(self._state, command_id)}
         if not targets:
-            raise _not_found(command_id)
+            raise _not_found_error(command_id)
 
         if request.failures_first:
             targets = {
-                f"{_RANKS.get(get_delivery(self._state, each).state, 0)}{node}": each
-                for node, each in targets.items()
+                f"{_FAILURES_FIRST_RANKS.get(get_delivery(self._state, target).state, 0)}{node}": target
+                for node, target in targets.items()
             }
 
-        def show(key: str) -> command_pb2.Delivery | None:
+        def get_if_matching(key: str) -> command_pb2.Delivery | None:
             delivery = get_delivery(self._state, targets[key])
             return delivery if not request.states or delivery.state in request.states else None
 
-        reply: command_pb2.ListDeliveriesResponse = paginate(request, sorted(targets), show)
+        reply: command_pb2.ListDeliveriesResponse = paginate(
+            request, sorted(targets), get_if_matching
+        )
         await self._audit_logs(caller, request, reply.deliveries)
         return reply
 
@@ -267,7 +279,7 @@ class CommandService(ServicePart):
         An indeterminate delivery keeps the stream open until the command expires, because a late result can resolve it.
         """
         replica, command_id = self._replica, parse_resource_id(request.name, "commands")
-        command = _view(self._state, command_id)
+        command = _require_command(self._state, command_id)
         target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
         view = _DeliveryView(self._state, command_id)
         watch = Watch(self._state, replica.changes, view, request, replica.log_nonce)
@@ -290,14 +302,17 @@ class CommandService(ServicePart):
     async def _audit_logs(
         self, caller: Caller, request: Message, deliveries: Iterable[command_pb2.Delivery]
     ) -> None:
-        """Audits that the caller gets the logs that nodes have collected. Raises `JournalClosed` on a standby."""
-        read = {
-            (domain, command_subject(each.command_id))
-            for each in deliveries
-            if each.HasField("output")
-            for domain in self._state.domains_of_subject.get(f"nodes/{each.node}", ())
+        """Records an audit entry for deliveries that expose collected node logs to the caller.
+
+        Raises `JournalClosed` on a standby.
+        """
+        commands_with_output = {
+            (domain, command_subject(delivery.command_id))
+            for delivery in deliveries
+            if delivery.HasField("output")
+            for domain in self._state.domains_of_subject.get(f"nodes/{delivery.node}", ())
         }
-        for domain, subject in sorted(read):
+        for domain, subject in sorted(commands_with_output):
             command = COMMAND.read(self._state, domain, subject)
             if command is not None and command.action.HasField("collect_logs"):
                 await self._reads.note(caller, request, "read-logs", domain, subject)
@@ -307,53 +322,64 @@ class CommandService(ServicePart):
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
         targets = list_targets(self._state, command_id) if request.node else []
-        at_node = next(
-            (each for each in targets if each.node == request.node and sees(each.domain)), None
+        node_target = next(
+            (target for target in targets if target.node == request.node and sees(target.domain)),
+            None,
         )
-        if request.node and at_node is None:
+        if request.node and node_target is None:
             return None
-        command = _view(self._state, command_id, sees=sees)
-        if at_node is not None:
-            command.delivery.CopyFrom(get_delivery(self._state, at_node))
-        # The fields of the counts have the numbers of the states.
+        command = _require_command(self._state, command_id, sees=sees)
+        if node_target is not None:
+            command.delivery.CopyFrom(get_delivery(self._state, node_target))
+        # The field number of each count equals the enum value of its delivery state.
         states = {field.number for field, _ in command.deliveries.ListFields()}
         return command if not request.states or states.intersection(request.states) else None
 
     def _cancellable(self, context: WriteContext, command_id: str) -> list[str]:
-        """Returns the domains in this controller's subtree with unfinished targets. Raises `DomainOutOfScope` if none."""
+        """Returns the domains in this controller's subtree that have unfinished deliveries.
+
+        Raises `DomainOutOfScope` if there are none.
+        """
         table = self._state.authority
         facts = context.proposal
         targets = list_targets(facts, command_id)
-        waiting = [each for each in targets if get_delivery(facts, each).state not in FINISHED]
-        domains = list(dict.fromkeys(each.domain for each in waiting))
-        within = [domain for domain in domains if table.is_within(domain, self._own_domain)]
-        if not within:
+        unfinished_targets = [
+            target for target in targets if get_delivery(facts, target).state not in FINISHED
+        ]
+        domains = list(dict.fromkeys(target.domain for target in unfinished_targets))
+        subtree_domains = [
+            domain for domain in domains if table.is_within(domain, self._own_domain)
+        ]
+        if not subtree_domains:
             raise DomainOutOfScope(
-                f"commands/{command_id} waits in {', '.join(domains)}, not in the subtree of {self._own_domain}; "
-                "cancel it at a controller above",
+                f"cannot cancel commands/{command_id}: its unfinished deliveries are in "
+                f"{', '.join(domains)}, outside the subtree of {self._own_domain}; cancel it at an "
+                "upstream controller",
                 domain=domains[0],
             )
-        return within
+        return subtree_domains
 
 
 class _DeliveryView:
-    """The view for a watch of one command's deliveries (`watching.View`). Its items are nodes."""
+    """The watch view of one command's deliveries. Items are identified by node ID."""
 
     def __init__(self, state: FederationState, command_id: str) -> None:
         self._state = state
         self._command_id = command_id
         self._subject = command_subject(command_id)
         self._targets: dict[str, DeliveryTarget] = {}
-        #: The write that each delivery had when it was last yielded as changed.
+        #: The last delivery write that was reported as a change, by node ID.
         self._changes: dict[str, Write | None] = {}
         #: The nodes whose deliveries are in a terminal state.
         self.finished: set[str] = set()
-        #: The finished nodes whose outcome is unknown, and which can still report it.
+        #: The finished nodes whose outcome is unknown, but which can still report a late result.
         self.indeterminate: set[str] = set()
 
     def items(self) -> Iterable[str]:
-        """Returns the nodes known here."""
-        self._targets = {each.node: each for each in list_targets(self._state, self._command_id)}
+        """Returns the IDs of the target nodes known to this controller."""
+        self._targets = {
+            target.node: target for target in list_targets(self._state, self._command_id)
+        }
         for node in self._targets:
             self.show(node)
         return sorted(self._targets)
@@ -365,7 +391,7 @@ class _DeliveryView:
                 previous_nodes = set(self._targets)
                 yield from (node for node in self.items() if node not in previous_nodes)
             elif key.subject.startswith(f"{self._subject}/"):
-                # A watch that lags shows the latest write already for an earlier commit.
+                # A lagging watch may already have sent this write while processing an earlier commit.
                 node, write = key.subject.rpartition("/")[2], delivery_record(self._state, key)
                 if node not in self._changes or self._changes[node] != write:
                     self._changes[node] = write
@@ -377,7 +403,7 @@ class _DeliveryView:
         return Key(target.domain, self._subject, COMMAND), delivery_key(target)
 
     def show(self, item: str) -> command_pb2.Delivery:
-        """Returns the delivery to a node."""
+        """Returns a node's delivery, and updates `finished` and `indeterminate`."""
         target = self._targets[item]
         delivery = get_delivery(self._state, target)
         is_unknown = delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE
@@ -390,7 +416,7 @@ class _DeliveryView:
         return delivery
 
 
-def _view(
+def _require_command(
     facts: Facts,
     command_id: str,
     also_in: Iterable[str] = (),
@@ -398,12 +424,13 @@ def _view(
 ) -> command_pb2.Command:
     command = build_command_view(facts, command_id, also_in, sees)
     if command is None:
-        raise _not_found(command_id)
+        raise _not_found_error(command_id)
     return command
 
 
-def _not_found(command_id: str) -> NotFound:
+def _not_found_error(command_id: str) -> NotFound:
     return NotFound(
-        f"commands/{command_id} is not known here; it arrives with the next sync, or was issued elsewhere",
+        f"commands/{command_id} not found; if it was issued at another controller, it may not have "
+        "been synced yet",
         subject=command_subject(command_id),
     )

@@ -8,5 +8,5 @@ from souverix.v1 import conflict_pb2
 
 
 def install(host: Host) -> None:
-    """Serves conflicts."""
+    """Registers ConflictService."""
     host.serve(conflict_pb2, ConflictService(host.replica))

@@ -1,4 +1,4 @@
-"""Conflicts for operators: lists and watches them, restores a losing value, and merges values."""
+"""ConflictService: lists and watches conflicts, and resolves them by restoring or merging values."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from google.protobuf import json_format
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.features.conflicts.comparison import compare, resource_blocker
+from controller.features.conflicts.comparison import compare_conflict, find_merge_blocker
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import (
     Facts,
@@ -59,13 +59,13 @@ END_OF_TIME = 1 << 64
 
 
 class ConflictService(ServicePart):
-    """The service of one replica."""
+    """Implements the ConflictService RPCs."""
 
     async def list_conflicts(
         self, request: conflict_pb2.ListConflictsRequest, caller: Caller
     ) -> conflict_pb2.ListConflictsResponse:
-        """Returns a page of recorded conflicts, newest first, now or as they were known at a past time."""
-        covers = _covered_by(self._replica, request)
+        """Returns a page of recorded conflicts, newest first. Supports point-in-time queries with `as_of_time`."""
+        covers = _conflict_domain_filter(self._replica, request)
         facts: Facts = self._state
         if request.HasField("as_of_time"):
             facts = await conflicts_at(self._replica, covers, parse_as_of_time_ms(request))
@@ -73,12 +73,12 @@ class ConflictService(ServicePart):
             f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
             for conflict_id, (key, write) in get_conflict_ledger(facts).recorded.items()
             if covers(key.domain)
-            and (not request.states or _state(facts, conflict_id) in request.states)
+            and (not request.states or _get_conflict_state(facts, conflict_id) in request.states)
         )
         return paginate(
             request,
             newest_first,
-            lambda sort_key: conflict_message(facts, sort_key.partition("/")[2]),
+            lambda sort_key: build_conflict_message(facts, sort_key.partition("/")[2]),
             total_size=len(newest_first),
         )
 
@@ -87,17 +87,17 @@ class ConflictService(ServicePart):
     ) -> conflict_pb2.GetConflictResponse:
         """Returns one conflict, and what each side changed."""
         conflict_id, _ = self._recorded(request.name)
-        conflict = conflict_message(self._state, conflict_id)
-        comparison = await compare(self._replica, conflict_id)
+        conflict = build_conflict_message(self._state, conflict_id)
+        comparison = await compare_conflict(self._replica, conflict_id)
         return conflict_pb2.GetConflictResponse(conflict=conflict, comparison=comparison.message)
 
     async def watch_conflicts(
         self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
     ) -> AsyncIterator[conflict_pb2.WatchConflictsResponse]:
         """Yields the open conflicts, or those recorded or resolved since the token, and then every change."""
-        covers = _covered_by(self._replica, request)
+        covers = _conflict_domain_filter(self._replica, request)
         replica = self._replica
-        view = _View(replica.state, covers, resumes=bool(request.resume_token))
+        view = _ConflictView(replica.state, covers, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         async for step in watch.steps(request.resume_token):
             yield to_watch_response(step, conflict_pb2.WatchConflictsResponse)
@@ -105,35 +105,41 @@ class ConflictService(ServicePart):
     async def restore_conflict_value(
         self, request: conflict_pb2.RestoreConflictValueRequest, caller: Caller
     ) -> conflict_pb2.RestoreConflictValueResponse:
-        """Writes one of the concurrent values again. The new write replaces all of them.
+        """Resolves a conflict by writing one of its values again, which supersedes all concurrent values.
 
-        Raises `InvalidField` without a controller, and `WrongState` if values of this kind cannot be restored.
+        Raises `InvalidField` if no controller is specified, and `WrongState` if values of this kind cannot be restored.
         """
         state = self._state
         conflict_id, key = self._recorded(request.name)
         if not request.controller:
-            raise InvalidField("controller", "is required: whose value to restore")
+            raise InvalidField("controller", "is required to select the value to restore")
         if key.aspect == AUTHORITY:
             raise WrongState(
-                f"the authority of {key.domain} is moved by TransferAuthority; the record it writes settles this "
-                "conflict",
+                f"cannot restore the authority record of {key.domain}; resolve this conflict with an "
+                "authority transfer (TransferAuthority)",
                 domain=key.domain,
             )
         if not aspects_to_check(key):
             raise WrongState(
-                f"the {key.aspect} of {key.subject} cannot be restored; write it anew instead",
+                f"the {key.aspect} of {key.subject} cannot be restored; write a new value instead",
                 domain=key.domain,
             )
-        chosen = _chosen(state.conflicts.recorded[conflict_id][1].body_as(CONFLICT), request)
+        selected_value = _select_value(
+            state.conflicts.recorded[conflict_id][1].body_as(CONFLICT), request
+        )
 
         def decide(context: WriteContext) -> None:
-            values = _open_values(context.proposal, conflict_id, key)
+            values = _require_open_values(context.proposal, conflict_id, key)
             _check_etag(context.proposal, key, request.etag)
-            restored = next(each for each in values if _is_write_of(each, chosen))
-            self._check_moved_node(context.proposal, key, caller, is_winner=restored is values[0])
-            body = restored.body()
-            if key.aspect == PLACEMENT:  # Nodes refuse frames of an earlier epoch.
-                body.epoch = max(each.body_as(PLACEMENT).epoch for each in values) + 1
+            selected_write = next(
+                value for value in values if _is_same_write(value, selected_value)
+            )
+            self._check_moved_node(
+                context.proposal, key, caller, is_winner=selected_write is values[0]
+            )
+            body = selected_write.body()
+            if key.aspect == PLACEMENT:  # Nodes reject frames from an earlier epoch.
+                body.epoch = max(value.body_as(PLACEMENT).epoch for value in values) + 1
             _write_resolution(context, key, body)
 
         return await write(
@@ -143,26 +149,27 @@ class ConflictService(ServicePart):
             key.domain,
             f"domains/{key.domain}/{key.subject}",
             decide,
-            lambda _, reply: reply.conflict.CopyFrom(conflict_message(state, conflict_id)),
+            lambda _, reply: reply.conflict.CopyFrom(build_conflict_message(state, conflict_id)),
         )
 
     async def merge_conflict(
         self, request: conflict_pb2.MergeConflictRequest, caller: Caller
     ) -> conflict_pb2.MergeConflictResponse:
-        """Writes one value with the changes of all sides.
+        """Resolves a conflict by writing a value that combines the changes of all sides.
 
         Raises `WrongState` if the conflict is no longer open, or if its values cannot be merged.
         """
         conflict_id, key = self._recorded(request.name)
-        comparison, merged = await compare(self._replica, conflict_id)
+        comparison, merged = await compare_conflict(self._replica, conflict_id)
         if merged is not None:
             await check_templates(merged)
 
-        # Blockers are raised only here: the request may be a repeat, or go to a controller with a longer history.
+        # Raise blockers only inside the write: the request may be a retry, or may be forwarded to a controller that
+        # retains more history.
         def decide(context: WriteContext) -> None:
-            _open_values(context.proposal, conflict_id, key)
+            _require_open_values(context.proposal, conflict_id, key)
             _check_etag(context.proposal, key, request.etag)
-            if blocker := comparison.merge_blocker or resource_blocker(context.proposal, key):
+            if blocker := comparison.merge_blocker or find_merge_blocker(context.proposal, key):
                 raise WrongState(
                     f"cannot keep both: {blocker}",
                     subject=key.subject,
@@ -171,18 +178,19 @@ class ConflictService(ServicePart):
                 )
             _write_resolution(context, key, merged)
 
-        def show(facts: Facts, reply: conflict_pb2.MergeConflictResponse) -> None:
-            reply.conflict.CopyFrom(conflict_message(self._state, conflict_id))
+        def fill_reply(facts: Facts, reply: conflict_pb2.MergeConflictResponse) -> None:
+            reply.conflict.CopyFrom(build_conflict_message(self._state, conflict_id))
             if merged is not None:
                 reply.merged.CopyFrom(comparison.merged)
 
         resource = f"domains/{key.domain}/{key.subject}"
-        return await write(self._replica, request, caller, key.domain, resource, decide, show)
+        return await write(self._replica, request, caller, key.domain, resource, decide, fill_reply)
 
     def _check_moved_node(self, facts: Facts, key: Key, caller: Caller, *, is_winner: bool) -> None:
-        """Restricts a restore in a domain that the node has left. Such a write is carried over to the node's present
-        domain and bypasses its rules. So only the winner may be restored, and the caller needs the role in both
-        domains. Raises `AccessDenied`, `WrongState`.
+        """Restricts restoring a value in a domain that the node has moved out of.
+
+        Such a write is copied to the node's current domain and bypasses that domain's rules. Therefore only the winning
+        value may be restored, and the caller needs the role in both domains. Raises `AccessDenied` or `WrongState`.
         """
         home = find_node_home(facts, key.subject, lived_in=key.domain)
         if home is None or home.domain == key.domain or key.aspect == PLACEMENT:
@@ -193,15 +201,16 @@ class ConflictService(ServicePart):
             and self._replica.authorizer.allows(role, caller, home.domain)
         ):
             raise AccessDenied(
-                f"{key.subject} has left domain {key.domain}; this conflict is settled by a {role.label} of both "
-                "domains, at a controller that knows both",
+                f"{key.subject} has moved out of domain {key.domain}; resolving this conflict "
+                f"requires the {role.label} role in both the old and the new domain, and a controller "
+                "that knows both",
                 principal=caller.principal,
                 role=role.label,
             )
         if not is_winner:
             raise WrongState(
-                f"{key.subject} lives in domain {home.domain} now: change it there, and restore the winner to settle "
-                "this conflict",
+                f"{key.subject} has moved to domain {home.domain}; make the change there, and restore "
+                "the winning value to resolve this conflict",
                 subject=key.subject,
                 domain=home.domain,
             )
@@ -210,12 +219,12 @@ class ConflictService(ServicePart):
         conflict_id = parse_resource_id(name, "conflicts")
         entry = self._state.conflicts.recorded.get(conflict_id)
         if entry is None:
-            raise NotFound(f"{name} is not recorded here", subject=name)
+            raise NotFound(f"{name} not found on this controller", subject=name)
         return conflict_id, entry[0]
 
 
 def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
-    """Drafts the value that resolves a conflict, with new pins if it changes which policies select a node."""
+    """Writes the value that resolves a conflict, with new pins if it changes which policies select a node."""
     if key.aspect in (NODE_SPEC, DESIRED_STATE):
         with reassigning(
             context.proposal, key.domain, key.subject, context.principal, context.unconfirmed
@@ -225,15 +234,17 @@ def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
         context.write(*key, body)
 
 
-def _covered_by(replica: Replica, request: Any) -> Callable[[str], bool]:
-    """Like `domain_filter`. Nobody can settle the conflicts of a retired domain, so they must be asked for."""
+def _conflict_domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:
+    """Like `domain_filter`, but excludes retired domains unless requested, because their conflicts cannot be
+    resolved.
+    """
     covers, retired = domain_filter(replica, request), replica.state.authority.retired
-    shown = {request.domain, *retired_since(replica.state, request)}
-    return lambda domain: covers(domain) and (domain not in retired or domain in shown)
+    requested_domains = {request.domain, *retired_since(replica.state, request)}
+    return lambda domain: covers(domain) and (domain not in retired or domain in requested_domains)
 
 
-class _View:
-    """The view for a watch of conflicts (`watching.View`): open, new and resolved conflicts."""
+class _ConflictView:
+    """The watch view of open, new and resolved conflicts. Items are identified by conflict ID."""
 
     def __init__(
         self, state: FederationState, covers: Callable[[str], bool], *, resumes: bool
@@ -244,14 +255,24 @@ class _View:
         self._open: dict[Key, str] = {}
 
     def items(self) -> Iterable[str]:
-        """Returns the open recorded conflicts. A resumed watch also checks the others: they may be resolved since."""
+        """Returns the IDs of open conflicts. A resumed watch also gets resolved conflicts, whose resolution it may have
+        missed.
+        """
         ledger = self._state.conflicts
         if self._resumes:
-            return [i for i, (key, _) in ledger.recorded.items() if self._covers(key.domain)]
-        return [i for key, i in ledger.open_keys.items() if i in ledger.recorded]
+            return [
+                conflict_id
+                for conflict_id, (key, _) in ledger.recorded.items()
+                if self._covers(key.domain)
+            ]
+        return [
+            conflict_id
+            for key, conflict_id in ledger.open_keys.items()
+            if conflict_id in ledger.recorded
+        ]
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
-        """Yields the conflicts that a commit recorded, and shown conflicts that it resolved."""
+        """Yields the conflicts that a commit recorded, and previously sent conflicts that it resolved."""
         for key in applied.keys:
             if not self._covers(key.domain):
                 continue
@@ -266,25 +287,25 @@ class _View:
         return (recorded[0],) if recorded is not None else ()
 
     def show(self, item: str) -> conflict_pb2.Conflict | None:
-        """Returns the current state of the conflict, or None."""
+        """Returns the current state of a conflict, or None if it is unknown or out of scope."""
         recorded = self._state.conflicts.recorded.get(item)
         if recorded is None or not self._covers(recorded[0].domain):
             return None
-        conflict = conflict_message(self._state, item)
+        conflict = build_conflict_message(self._state, item)
         if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
             self._open[recorded[0]] = item
         return conflict
 
 
-def _state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
+def _get_conflict_state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
     conflicts = get_conflict_ledger(facts)
     key, _ = conflicts.recorded[conflict_id]
     is_open = conflicts.open_keys.get(key) == conflict_id
     return conflict_pb2.CONFLICT_STATE_OPEN if is_open else conflict_pb2.CONFLICT_STATE_RESOLVED
 
 
-def conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
-    """Returns a recorded conflict as clients see it."""
+def build_conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
+    """Builds the API message for a recorded conflict."""
     key, write = get_conflict_ledger(facts).recorded[conflict_id]
     has_own_name = key.subject.startswith(("nodes/", "domains/"))
     conflict = conflict_pb2.Conflict(
@@ -292,21 +313,23 @@ def conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
         domain=key.domain,
         resource=key.subject if has_own_name else f"domains/{key.domain}/{key.subject}",
         aspect=key.aspect,
-        state=_state(facts, conflict_id),
+        state=_get_conflict_state(facts, conflict_id),
         record_time=timestamp(hlc_to_ms(write.stamp)),
     )
     values = list(write.body_as(CONFLICT).siblings)
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
-        # A timestamp cap or a transfer may have turned the winner since the record was written.
+        # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
         rank = committed_state(facts).rank
         values = conflict_values(key, conflicting_writes(key, facts.siblings(key), rank), rank)
-    conflict.values.extend(_value(facts, key, each) for each in values)
+    conflict.values.extend(_build_value_message(facts, key, value) for value in values)
     if reason := recorded_win_reason(values):
         conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]
     return conflict
 
 
-def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflict_pb2.ConflictValue:
+def _build_value_message(
+    facts: Facts, key: Key, recorded: facts_pb2.RecordedValue
+) -> conflict_pb2.ConflictValue:
     value = conflict_pb2.ConflictValue(
         principal=recorded.principal,
         controller=recorded.controller,
@@ -316,37 +339,35 @@ def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflic
     )
     if recorded.effective_stamp:
         value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded.effective_stamp)))
-    event = _event_of(facts, key, recorded)
+    event = _find_event(facts, key, recorded)
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)
         remove_invalid(body)
-        value.value.SetInParent()  # An empty value is known, too.
+        value.value.SetInParent()  # Distinguishes an empty value from an unknown one.
         value.value.update(json_format.MessageToDict(body, preserving_proto_field_name=True))
     return value
 
 
-def _event_of(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> event_pb2.Event:
-    """Returns the event of a concurrent value, from the record or from the current values. Empty if neither has it."""
-    raw_events = (write.raw for write in facts.siblings(key) if _is_write_of(write, recorded))
+def _find_event(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> event_pb2.Event:
+    """Finds a value's event in the conflict record or among the current writes. Returns an empty event if not found."""
+    raw_events = (write.raw for write in facts.siblings(key) if _is_same_write(write, recorded))
     return event_pb2.Event.FromString(recorded.event or next(raw_events, b""))
 
 
-def _is_write_of(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
+def _is_same_write(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
     event_id = (*write.origin, write.sequence)
     return event_id == (recorded.controller, recorded.incarnation, recorded.sequence)
 
 
-def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
+def _require_open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
     """Returns the concurrent values of an open conflict. Raises `WrongState` if the conflict is resolved."""
     values = conflicting_writes(key, facts.siblings(key), committed_state(facts).rank)
-    if values and compute_conflict_id(key, tuple(each.dot for each in values)) == conflict_id:
+    if values and compute_conflict_id(key, tuple(value.dot for value in values)) == conflict_id:
         return values
-    newer = committed_state(facts).conflicts.open_keys.get(key) if values else None
-    next_step = (
-        f"see conflicts/{newer}, which has more values" if newer else "write it anew instead"
-    )
+    newer_id = committed_state(facts).conflicts.open_keys.get(key) if values else None
+    next_step = f"see the newer conflicts/{newer_id}" if newer_id else "write a new value instead"
     raise WrongState(
-        f"conflicts/{conflict_id} is resolved: {key.subject} was written since; {next_step}",
+        f"conflicts/{conflict_id} was already resolved by a later write to {key.subject}; {next_step}",
         subject=key.subject,
         domain=key.domain,
     )
@@ -358,19 +379,20 @@ def _check_etag(facts: Facts, key: Key, expected: str) -> None:
     check_etag(expected, etag, f"{key.subject} {key.aspect}")
 
 
-def _chosen(
+def _select_value(
     record: facts_pb2.ConflictRecord, request: conflict_pb2.RestoreConflictValueRequest
 ) -> facts_pb2.RecordedValue:
     matches = [
-        each
-        for each in record.siblings
-        if each.controller == request.controller and request.sequence in (0, each.sequence)
+        value
+        for value in record.siblings
+        if value.controller == request.controller and request.sequence in (0, value.sequence)
     ]
     if len(matches) == 1:
         return matches[0]
-    choices = ", ".join(f"{each.controller}:{each.sequence}" for each in record.siblings)
+    choices = ", ".join(f"{value.controller}:{value.sequence}" for value in record.siblings)
     values = "several values" if matches else f"no value {request.sequence or ''}".strip()
     raise InvalidWrite(
-        f"the conflict has {values} of {request.controller}: name one of {choices} by controller and sequence",
+        f"the conflict has {values} from {request.controller}; specify the controller and sequence "
+        f"number of one of: {choices}",
         field="sequence" if matches else "controller",
     )

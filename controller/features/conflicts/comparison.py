@@ -1,7 +1,19 @@
-"""Compares the values of a conflict with their common version, and merges them if their changes do not overlap.
+"""Compares the values of a conflict with their common ancestor, and merges them if their changes do not overlap.
 
-Each write names the writes that its writer had seen, so the common version is the newest write that all sides had seen.
-It is read from the log. Nothing extra is stored or replicated, and compaction eventually removes it.
+This is a three-way merge as in version control, applied to fields instead of lines. Invariant: a merged value contains
+every side's changes and passes the validators for its aspect. Otherwise no merge is offered, and `merge_blocker`
+explains why. For example:
+
+    common ancestor  channel=1   power=20
+    side A           channel=36  power=20
+    side B           channel=1   power=30
+    merged           channel=36  power=30
+
+If side B had also set channel=40, the changes would overlap and a user would have to choose one side.
+
+The causal context of a write identifies the writes that its author had seen, so the common ancestor is the newest write
+in the contexts of all sides. The ancestor is read from the event log. Nothing extra is stored or replicated, so a
+conflict can no longer be merged once compaction has removed the ancestor.
 """
 
 from __future__ import annotations
@@ -53,8 +65,8 @@ MAX_SIDES: Final = 16
 #: Maximum number of changes listed for one value, and of overlapping fields.
 MAX_LISTED: Final = 100
 
-#: The validators of the aspects in which any fields can be merged. In other aspects only labels can be: for example,
-#: one side's role combined with the other side's members would grant access that nobody approved.
+#: Validators for the aspects whose fields can all be merged. In other aspects only labels are merged: for example, one
+#: side's role combined with the other side's members would grant access that nobody approved.
 _VALIDATORS: Final[dict[Aspect, Callable[[Any], None]]] = {
     NODE_SPEC: check_node_spec,
     DESIRED_STATE: check_desired_state,
@@ -65,7 +77,7 @@ _VALIDATORS: Final[dict[Aspect, Callable[[Any], None]]] = {
 _NOT_RETAINED: Final = "the common version is not retained at this controller"
 
 
-class Comparison(NamedTuple):
+class ComparisonResult(NamedTuple):
     """The outcome of comparing a conflict's values."""
 
     message: conflict_pb2.ConflictComparison
@@ -73,19 +85,19 @@ class Comparison(NamedTuple):
     merged: Any = None
 
 
-class _Blocker(Exception):
+class _MergeBlocked(Exception):
     """The values cannot be compared or merged. The message tells the user why."""
 
 
-async def compare(replica: Replica, conflict_id: str) -> Comparison:
+async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResult:
     """Compares the values of a recorded conflict. Raises `LogError`."""
     state = replica.state
     key, record = state.conflicts.recorded[conflict_id]
     dots = [
-        Dot(Origin(each.controller, each.incarnation), each.sequence)
-        for each in record.body_as(CONFLICT).siblings
+        Dot(Origin(sibling.controller, sibling.incarnation), sibling.sequence)
+        for sibling in record.body_as(CONFLICT).siblings
     ]
-    message, history = conflict_pb2.ConflictComparison(), _History(replica, key)
+    message, history = conflict_pb2.ConflictComparison(), _KeyHistory(replica, key)
     try:
         sides = await history.sides(dots)
         base = await history.value_at(reduce(meet, (side.context for side in sides)))
@@ -94,32 +106,36 @@ async def compare(replica: Replica, conflict_id: str) -> Comparison:
             message.sides.add(
                 controller=side.origin.controller,
                 sequence=side.sequence,
-                diff=await asyncio.to_thread(_diff, key.aspect, base, side.body()),
+                diff=await asyncio.to_thread(_build_diff, key.aspect, base, side.body()),
             )
         if state.conflicts.open_keys.get(key) != conflict_id:
             current = state.winner(key)
-            if current and not (key in state.conflicts.open_keys or resource_blocker(state, key)):
+            if current and not (key in state.conflicts.open_keys or find_merge_blocker(state, key)):
                 value = current.body()
-                message.resolution = await _resolution(history, base, sides, value)
-                message.current.CopyFrom(await asyncio.to_thread(_diff, key.aspect, base, value))
-            raise _Blocker("the conflict is resolved")
-        if blocker := resource_blocker(state, key):
-            raise _Blocker(blocker)
+                message.resolution = await _describe_resolution(history, base, sides, value)
+                message.current.CopyFrom(
+                    await asyncio.to_thread(_build_diff, key.aspect, base, value)
+                )
+            raise _MergeBlocked("the conflict is resolved")
+        if blocker := find_merge_blocker(state, key):
+            raise _MergeBlocked(blocker)
         document, overlaps = await _merge_sides(history, sides)
         if overlaps:
-            fields = [_field_name(key.aspect, path) for path in sorted(overlaps)[:MAX_LISTED]]
+            fields = [
+                _format_field_path(key.aspect, path) for path in sorted(overlaps)[:MAX_LISTED]
+            ]
             message.overlapping_fields.extend(fields)
-            raise _Blocker(f"the changes overlap in {truncate_value(', '.join(fields))}")
-        merged = await asyncio.to_thread(_validated, key.aspect, document, base, sides)
-    except _Blocker as error:
+            raise _MergeBlocked(f"the changes overlap in {truncate_value(', '.join(fields))}")
+        merged = await asyncio.to_thread(_to_validated_value, key.aspect, document, base, sides)
+    except _MergeBlocked as error:
         message.merge_blocker = str(error)
-        return Comparison(message)
-    message.merged.CopyFrom(await asyncio.to_thread(_diff, key.aspect, base, merged))
-    return Comparison(message, merged)
+        return ComparisonResult(message)
+    message.merged.CopyFrom(await asyncio.to_thread(_build_diff, key.aspect, base, merged))
+    return ComparisonResult(message, merged)
 
 
-def resource_blocker(facts: Facts, key: Key) -> str:
-    """Returns why no values of `key` can be merged now, whatever their content, or an empty string."""
+def find_merge_blocker(facts: Facts, key: Key) -> str:
+    """Returns why the resource at `key` cannot be merged regardless of its values, or an empty string if it can be."""
     domain, subject, aspect = key
     if aspect == EXISTENCE:
         return "one side deleted the resource, and another side changed or created it"
@@ -128,14 +144,14 @@ def resource_blocker(facts: Facts, key: Key) -> str:
         return f"{aspect} values cannot be merged"
     home = find_node_home(facts, subject, lived_in=domain)
     if home is not None and home.domain != domain:
-        return f"the node has left domain {domain}"
+        return f"the node has moved out of domain {domain}"
     if facts.siblings(Key(domain, subject, EXISTENCE)) and not exists(facts, domain, subject):
-        return "the resource is deleted"
+        return "the resource has been deleted"
     return ""
 
 
-class _History:
-    """Reads the writes of one key. Its methods raise `_Blocker` if a write that they need is unavailable."""
+class _KeyHistory:
+    """Reads the writes of one key. Its methods raise `_MergeBlocked` if a write that they need is unavailable."""
 
     def __init__(self, replica: Replica, key: Key) -> None:
         self._key = key
@@ -145,69 +161,79 @@ class _History:
     async def sides(self, dots: Sequence[Dot]) -> list[Write]:
         """Returns the conflicting writes."""
         if not 2 <= len(dots) <= MAX_SIDES:
-            raise _Blocker(f"only conflicts of 2 to {MAX_SIDES} values are compared")
+            raise _MergeBlocked(f"only conflicts with 2 to {MAX_SIDES} values can be compared")
         sides = await self._retained(dots)
         if len(sides) < len(dots):
-            raise _Blocker(_NOT_RETAINED)
-        # The context of such a write does not describe the version that its writer edited.
+            raise _MergeBlocked(_NOT_RETAINED)
+        # The context of a write copied from another domain does not identify the version that its author edited.
         if any(event_pb2.Event.FromString(side.raw).HasField("moved_from") for side in sides):
-            raise _Blocker("the common version is unknown, because the node moved between domains")
+            raise _MergeBlocked(
+                "the common version is unknown, because the node moved between domains"
+            )
         return sides
 
     async def value_at(self, context: CausalContext) -> Any:
         """Returns the effective value after the writes in `context`. It is empty before the first write."""
         if not context:
             return self._key.aspect.message()
-        newest = merge_writes(await self._retained(context))
+        latest_writes = merge_writes(await self._retained(context))
         # A compacted write does not matter if a retained one has replaced it.
-        known = join((write.context, write.dot) for write in newest)
-        if not all(covers(known, dot) for dot in context):
-            raise _Blocker(_NOT_RETAINED)
-        return pick_winner(self._key, newest, self._state.rank).body()
+        retained_context = join((write.context, write.dot) for write in latest_writes)
+        if not all(covers(retained_context, dot) for dot in context):
+            raise _MergeBlocked(_NOT_RETAINED)
+        return pick_winner(self._key, latest_writes, self._state.rank).body()
 
     async def _retained(self, dots: Sequence[Dot]) -> list[Write]:
         try:
             events = [await self._reader.event(EventRef(self._key, dot)) for dot in dots]
         except ReadLimitExceeded as error:
-            raise _Blocker("the history of the resource is too large to read") from error
+            raise _MergeBlocked("the history of the resource is too large to read") from error
         return [event.write for event in events if event is not None]
 
 
-async def _merge_sides(history: _History, sides: Sequence[Write]) -> tuple[Document, set[Path]]:
-    """Merges one side at a time, each from the newest version that it shares with the sides before it.
+async def _merge_sides(history: _KeyHistory, sides: Sequence[Write]) -> tuple[Document, set[Path]]:
+    """Merges the sides one at a time, each against the newest version that it shares with the preceding sides.
 
-    Two of three sides may share a change that one of them then reverted. From the version common to all three, the
-    revert would be invisible, and so be lost.
+    A single base is not enough. Two of three sides may share a change that one of them later reverted. Relative to the
+    version common to all three, that revert is invisible and would be lost.
     """
-    document = await asyncio.to_thread(_document, sides[0].body())
+    document = await asyncio.to_thread(_to_document, sides[0].body())
     overlaps: set[Path] = set()
     for index, side in enumerate(sides[1:], 1):
-        seen = join((each.context, each.dot) for each in sides[:index])
-        base = await asyncio.to_thread(_document, await history.value_at(meet(seen, side.context)))
-        theirs = await asyncio.to_thread(_document, side.body())
+        merged_context = join((earlier.context, earlier.dot) for earlier in sides[:index])
+        base = await asyncio.to_thread(
+            _to_document, await history.value_at(meet(merged_context, side.context))
+        )
+        theirs = await asyncio.to_thread(_to_document, side.body())
         document, paths = await asyncio.to_thread(merge_documents, base, document, theirs)
         overlaps.update(paths)
     return document, overlaps
 
 
-async def _resolution(history: _History, base: Any, sides: Sequence[Write], current: Any) -> str:
+async def _describe_resolution(
+    history: _KeyHistory, base: Any, sides: Sequence[Write], current: Any
+) -> str:
     """Describes how the current value relates to the values of a resolved conflict."""
     for side in sides:
         if side.body() == current:
             return f"the current value is the one written at {side.origin.controller}"
-    with contextlib.suppress(_Blocker):
+    with contextlib.suppress(_MergeBlocked):
         document, overlaps = await _merge_sides(history, sides)
-        merged = await asyncio.to_thread(_validated, sides[0].aspect, document, base, sides)
+        merged = await asyncio.to_thread(
+            _to_validated_value, sides[0].aspect, document, base, sides
+        )
         if not overlaps and merged == current:
             return "the current value merges the changes of all sides"
     return "a later write replaced the conflicting values"
 
 
-def _document(value: Any) -> Document:
-    """Returns the fields of a value that users write. Raises `_Blocker` if the conversion would lose any."""
+def _to_document(value: Any) -> Document:
+    """Converts a value to a document of its user-editable fields. Raises `_MergeBlocked` if the conversion would lose
+    fields.
+    """
     document = MessageToDict(value, preserving_proto_field_name=True)
     if ParseDict(document, type(value)()) != value:
-        raise _Blocker("a value has fields that this controller's version does not know")
+        raise _MergeBlocked("a value has fields that this controller version does not support")
     document.pop("config_hash", None)
     # The JSON mapping omits empty maps, but removing the last label must not overlap with adding another one.
     for field in value.DESCRIPTOR.fields:
@@ -216,13 +242,15 @@ def _document(value: Any) -> Document:
     return document
 
 
-def _validated(aspect: Aspect, document: Document, base: Any, sides: Sequence[Write]) -> Any:
-    """Returns a merged document as the value to store. Raises `_Blocker` if an update would not accept it."""
+def _to_validated_value(
+    aspect: Aspect, document: Document, base: Any, sides: Sequence[Write]
+) -> Any:
+    """Converts a merged document to the value to store. Raises `_MergeBlocked` if the value fails validation."""
     no_labels = {"labels": None}
     if aspect not in _VALIDATORS and all(
-        _document(side.body()) | no_labels != document | no_labels for side in sides
+        _to_document(side.body()) | no_labels != document | no_labels for side in sides
     ):
-        raise _Blocker(f"only the labels of {aspect} values can be merged")
+        raise _MergeBlocked(f"only the labels of {aspect} values can be merged")
     value = ParseDict(document, aspect.message())
     try:
         check_size(value, "spec")
@@ -230,14 +258,16 @@ def _validated(aspect: Aspect, document: Document, base: Any, sides: Sequence[Wr
         if aspect in _VALIDATORS:
             _VALIDATORS[aspect](value)
     except InvalidWrite as error:
-        raise _Blocker(f"the merged value is invalid: {error}") from error
+        raise _MergeBlocked(f"the merged value is invalid: {error}") from error
     return value
 
 
-def _diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictDiff:
+def _build_diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictDiff:
     diff = conflict_pb2.ConflictDiff()
     changes = (
-        each for each in changes_between(aspect, base, value) if each[0] != f"{aspect}.config_hash"
+        change
+        for change in changes_between(aspect, base, value)
+        if change[0] != f"{aspect}.config_hash"
     )
     for field, old, new in islice(changes, MAX_LISTED):
         diff.changes.add(field=field, old_value=old, new_value=new)
@@ -245,7 +275,7 @@ def _diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictDiff:
     return diff
 
 
-def _field_name(aspect: Aspect, path: Path) -> str:
+def _format_field_path(aspect: Aspect, path: Path) -> str:
     """Formats a path the way `changes_between` does."""
     return truncate_value(
         ".".join(json.dumps(name) if "." in name else name for name in (aspect, *path))

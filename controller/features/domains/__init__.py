@@ -1,35 +1,35 @@
-"""The tree of domains, and their lag, node counts and availability over time."""
+"""The domain tree, and the history of each domain's sync lag, node counts and availability."""
 
 from __future__ import annotations
 
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.availability_api import AvailabilityReports
-from controller.features.domains.governance import Governance
+from controller.features.domains.governance import DomainGovernance
 from controller.features.domains.lag_api import DomainLags
 from controller.features.domains.lag_recorder import LagRecorder
-from controller.features.domains.name_collisions import NameCollisions
+from controller.features.domains.name_collisions import NameCollisionReconciler
 from controller.features.domains.node_counts import NodeCountRecorder
 from controller.features.domains.outage_recorder import OutageRecorder
 from controller.features.domains.registration import ChildRegistration
-from controller.features.domains.settings_reporter import SettingsReporter
+from controller.features.domains.settings_reporter import ConfigMismatchReporter
 from controller.rpc.host import Host
 from souverix.v1 import availability_pb2, domain_pb2
 
 
 def install(host: Host) -> None:
-    """Serves domains and availability, and records their history."""
+    """Registers the domain and availability services, and the background tasks that record their history."""
     replica, peers = host.replica, host.links.peers
     lags, counts = LagRecorder(replica, peers), NodeCountRecorder(replica)
     host.run_on_leader(lags, needs_signing_key=False)
     host.run_on_leader(counts, needs_signing_key=False)
     host.run_on_leader(OutageRecorder(replica))
-    host.run_on_leader(NameCollisions(replica))
-    host.run_always(SettingsReporter(replica))
+    host.run_on_leader(NameCollisionReconciler(replica))
+    host.run_always(ConfigMismatchReporter(replica))
     domains = DomainMethods(replica, peers, lags, counts)
     host.serve(
         domain_pb2,
         domains,
-        Governance(replica),
+        DomainGovernance(replica),
         ChildRegistration(replica),
         DomainLags(replica, lags),
     )

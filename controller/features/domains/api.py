@@ -1,7 +1,7 @@
-"""DomainService: the tree of domains, the authority over them, and the sums over their nodes.
+"""DomainService: the domain tree, authority transfers, and per-domain node summaries.
 
-The master-of-record of the parent creates, deletes and transfers a domain. The events go to the control lane of the
-domain itself.
+A domain is created, deleted and transferred by its parent's master-of-record. The resulting events are written to the
+domain's own control lane.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from typing import Any
 
 from controller.auth.caller import Caller
 from controller.auth.scope import UNKNOWN_DOMAIN
-from controller.features.domains.authority_claims import claims_on
+from controller.features.domains.authority_claims import find_authority_claims
 from controller.features.domains.governance import check_unused, draft_retirement, write_domain
-from controller.features.domains.lag_api import controller_of, lag_message
+from controller.features.domains.lag_api import find_serving_controller, to_lag_message
 from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
-from controller.features.domains.summaries import Summaries
+from controller.features.domains.summaries import DomainSummaryBuilder
 from controller.features.nodes.reads import fill_freshness
 from controller.fleet.desired.effective import policies_on_path
 from controller.fleet.facts import Facts, committed_state, get_authority_table, timestamp
@@ -79,25 +79,25 @@ from federation.writes.transfers import (
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
 
-#: Maximum depth of a domain: global, region, zone, cluster and tenant, with room for more levels. Authority terms and
-#: many paths grow with the depth.
+#: Maximum depth of the domain tree. It allows for global, region, zone, cluster and tenant, plus spare levels. The
+#: limit exists because authority terms and many paths grow with the depth.
 MAX_DEPTH = 16
 
 
 @dataclass(frozen=True, slots=True)
 class DomainReader:
-    """Composes the domains of one answer."""
+    """Builds the Domain messages for one response."""
 
     facts: Facts
     freshness: Freshness
     summaries: DomainSummaries | None
-    #: The last measurements, by controller.
+    #: The latest sync lag measurements, by controller ID.
     lags: Mapping[str, Lag] = field(default_factory=dict)
-    #: Numbers of nodes that domains seldom exceed.
+    #: The baseline counts of drifting and absent nodes, by domain.
     usual: Mapping[str, NodeCounts] = field(default_factory=dict)
 
     def show(self, domain: str) -> domain_pb2.Domain | None:
-        """Returns a domain, or None if it is deleted, retired, not known, or has no node of the filter."""
+        """Returns a domain, or None if it is deleted, retired or unknown, or if none of its nodes match the filter."""
         if domain not in get_authority_table(self.facts).records or not is_known_domain(
             self.facts, domain
         ):
@@ -107,30 +107,33 @@ class DomainReader:
             if self.summaries.is_filtered_out(domain):
                 return None
             self.summaries.fill(resource)
-        lag = self.lags.get(controller_of(committed_state(self.facts), domain))
+        lag = self.lags.get(find_serving_controller(committed_state(self.facts), domain))
         if lag is not None:
-            resource.lag.CopyFrom(lag_message(lag))
-        usual = self.usual.get(domain)
-        if usual is not None:
+            resource.lag.CopyFrom(to_lag_message(lag))
+        baseline = self.usual.get(domain)
+        if baseline is not None:
             counts = resource.usual_node_counts
-            counts.drifting_node_count, counts.absent_node_count = usual.drifting, usual.absent or 0
+            counts.drifting_node_count, counts.absent_node_count = (
+                baseline.drifting,
+                baseline.absent or 0,
+            )
         return resource
 
     def show_retired(self, domain: str) -> domain_pb2.Domain | None:
-        """Returns a retired domain, or None for any other."""
-        is_shown = domain in get_authority_table(self.facts).retired
-        return compose_domain(self.facts, domain, self.freshness) if is_shown else None
+        """Returns a retired domain, or None if the domain is not retired."""
+        is_retired = domain in get_authority_table(self.facts).retired
+        return compose_domain(self.facts, domain, self.freshness) if is_retired else None
 
     def computed(self, domain: str) -> tuple[object, ...]:
-        """Returns the parts of a domain that change without a write of it."""
+        """Returns the summaries and reachability of a domain, which change without any write to the domain."""
         sums = self.summaries and (self.summaries.of(domain), self.summaries.of_cluster(domain))
         return sums, self.freshness.reachable(domain)
 
 
 class DomainView:
-    """The domains of a watch, by their ids. `read` returns a reader of the present.
+    """The watch view of domains. Items are identified by domain ID, and `read` returns a reader of the current state.
 
-    Changes are shown when `refresh` is called, so a domain that changes all the time is not sent all the time.
+    Changes are reported only when `refresh` is called, which rate-limits updates for domains that change constantly.
     """
 
     def __init__(
@@ -139,31 +142,33 @@ class DomainView:
         self._state = state
         self._request = request
         self._read = read
-        #: The computed parts that were last shown, by domain. Empty: the domain must be shown again.
+        #: The derived status last sent for each domain. An empty tuple forces the domain to be sent again.
         self._last_sent: dict[str, tuple[object, ...]] = {}
 
     def items(self) -> list[str]:
-        """Returns all domains ever known in the scope, parents first."""
+        """Returns all domains in scope, including deleted ones, parents first."""
         domains = domains_in_scope(self._state, self._request)
         self._last_sent = dict.fromkeys(domains, ())
         return domains
 
     def touched(self, applied: AppliedCommit) -> tuple[str, ...]:
-        """Notes the domains that a commit changed. Domains inherit authority and rules from those above."""
+        """Marks the domains that a commit changed for resending, including descendants that inherit the change."""
         for key in applied.keys:
             if key.aspect in DOMAIN_ASPECTS and key.subject == f"domains/{key.domain}":
                 is_inherited = key.aspect in (AUTHORITY, DOMAIN_SPEC)
-                below = self._state.authority.subtree_of(key.domain) if is_inherited else []
-                for domain in below or [key.domain]:
+                subtree = self._state.authority.subtree_of(key.domain) if is_inherited else []
+                for domain in subtree or [key.domain]:
                     if is_in_scope(self._state, self._request, domain):
                         self._last_sent[domain] = ()
         return ()
 
     async def refresh(self) -> list[str]:
-        """Reads the present. Returns the domains that have changed since they were shown."""
+        """Reads the current state, and returns the domains that have changed since they were last sent."""
         self._reader = await self._read()
         return [
-            d for d, last_sent in self._last_sent.items() if self._reader.computed(d) != last_sent
+            domain
+            for domain, last_sent in self._last_sent.items()
+            if self._reader.computed(domain) != last_sent
         ]
 
     def keys(self, item: str) -> Iterator[Key]:
@@ -177,19 +182,24 @@ class DomainView:
 
 
 def domains_in_scope(state: FederationState, request: Any) -> list[str]:
-    """Returns all domains ever known that a request covers, parents first. Raises `InvalidWrite` or `NotFound`."""
+    """Returns the domains in a request's scope, including deleted ones, parents first.
+
+    Raises `InvalidWrite` or `NotFound` if the requested domain is invalid or unknown.
+    """
     table = state.authority
     lists_retired = getattr(request, "retired", False)
     retired = list(table.retired) if lists_retired else retired_since(state, request)
     if request.domain and request.domain not in retired:
         check_domain(state, check_id(request.domain, "domain"))
-    known = retired if lists_retired else [*table.records, *retired]
-    domains = (domain for domain in known if is_in_scope(state, request, domain))
+    candidates = retired if lists_retired else [*table.records, *retired]
+    domains = (domain for domain in candidates if is_in_scope(state, request, domain))
     return sorted(domains, key=lambda domain: tree_sort_key(state, domain))
 
 
 def is_in_scope(state: FederationState, request: Any, domain: str) -> bool:
-    """Tells whether a request covers a domain. Without a subtree, it covers one domain and its children."""
+    """Returns whether a request covers a domain. Without `include_subtree`, the scope is one domain and its
+    children.
+    """
     root = request.domain
     if not root or request.include_subtree:
         return not root or state.authority.is_within(domain, root)
@@ -198,7 +208,7 @@ def is_in_scope(state: FederationState, request: Any, domain: str) -> bool:
 
 
 class DomainMethods(ServicePart):
-    """The service of one replica. `peers` returns the links to other controllers."""
+    """Implements the core DomainService RPCs. `peers` returns the links to other controllers."""
 
     def __init__(
         self,
@@ -211,12 +221,12 @@ class DomainMethods(ServicePart):
         self._peers = peers
         self._lags = lags
         self._counts = counts
-        self._summaries = Summaries(replica)
+        self._summaries = DomainSummaryBuilder(replica)
 
     async def get_domain(
         self, request: domain_pb2.GetDomainRequest, caller: Caller
     ) -> domain_pb2.GetDomainResponse:
-        """Returns one domain, also a retired one. Raises `NotFound` if it is deleted or unknown."""
+        """Returns a domain, even if it is retired. Raises `NotFound` if it is deleted or unknown."""
         domain = parse_resource_id(request.name, "domains")
         reader = await self._reader(request, [domain], caller)
         if (retired := reader.show_retired(domain)) is not None:
@@ -224,14 +234,17 @@ class DomainMethods(ServicePart):
         resource = reader.show(domain)
         if resource is None:
             raise NotFound(
-                f"domain {domain} is deleted, or not known here; ask the controller of its parent",
+                f"domain {domain} not found: it was deleted or is unknown to this controller; try the "
+                "controller of its parent domain",
                 domain=domain,
             )
         if reader.summaries is not None and not request.HasField("as_of_time"):
             nodes, policies = self._replica.nodes, policies_on_path(self._state, domain)
             scope = ScopeSums(nodes.columns, nodes.tree.subtree(domain), reader.freshness)
             resource.cluster_state.CopyFrom(cluster_state(scope, policies))
-            resource.authority.claims.extend(await claims_on(self._replica, domain, self._peers()))
+            resource.authority.claims.extend(
+                await find_authority_claims(self._replica, domain, self._peers())
+            )
         return domain_pb2.GetDomainResponse(domain=resource)
 
     async def list_domains(
@@ -245,10 +258,10 @@ class DomainMethods(ServicePart):
             if is_known_domain(state, domain) or domain in state.authority.retired
         ]
         reader = await self._reader(request, known_domains, caller)
-        show_domain = reader.show_retired if request.retired else reader.show
+        read_domain = reader.show_retired if request.retired else reader.show
 
-        def show(sort_key: str) -> domain_pb2.Domain | None:
-            resource = show_domain(sort_key.rpartition("\0")[2])
+        def get_if_matching(sort_key: str) -> domain_pb2.Domain | None:
+            resource = read_domain(sort_key.rpartition("\0")[2])
             if resource is None or not set(request.tags) <= set(resource.spec.tags):
                 return None
             return resource if not request.kinds or resource.spec.kind in request.kinds else None
@@ -256,14 +269,14 @@ class DomainMethods(ServicePart):
         sort_keys = [tree_sort_key(state, domain) for domain in known_domains]
         if request.drifting_first:
             if reader.summaries is None:
-                raise InvalidField("drifting_first", "needs the view SUMMARY")
+                raise InvalidField("drifting_first", "requires the SUMMARY view")
             shares = map(reader.summaries.drifting_share, known_domains)
             sort_keys = sorted(
                 f"{1 - share:.9f}\0{key}" for share, key in zip(shares, sort_keys, strict=True)
             )
-        of_members = reader.summaries.cluster_domains.values() if reader.summaries else ()
-        as_of = reader.freshness.oldest(set(known_domains).union(*of_members))
-        reply = paginate(request, sort_keys, show, as_of_time=as_of)
+        member_domains = reader.summaries.cluster_domains.values() if reader.summaries else ()
+        as_of = reader.freshness.oldest(set(known_domains).union(*member_domains))
+        reply = paginate(request, sort_keys, get_if_matching, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_freshness(reply.read_model, self._replica.nodes.freshness())
         return reply
@@ -275,7 +288,9 @@ class DomainMethods(ServicePart):
         replica, state = self._replica, self._state
 
         def read() -> Awaitable[DomainReader]:
-            domains = [d for d in state.authority.records if is_in_scope(state, request, d)]
+            domains = [
+                domain for domain in state.authority.records if is_in_scope(state, request, domain)
+            ]
             return self._reader(request, domains, caller)
 
         view = DomainView(state, request, read)
@@ -312,8 +327,8 @@ class DomainMethods(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, parent)
-            require_new(context.proposal, domain, parent)
-            require_depth(self._state, parent)
+            require_unused_domain_id(context.proposal, domain, parent)
+            check_depth_limit(self._state, parent)
             term = self._state.authority.term_of(parent)
             declare_domain(context.write, declaration, term, context.proposal.wall_ms)
 
@@ -322,30 +337,34 @@ class DomainMethods(ServicePart):
     async def update_domain(
         self, request: domain_pb2.UpdateDomainRequest, caller: Caller
     ) -> domain_pb2.UpdateDomainResponse:
-        """Changes the declared description of a domain."""
-        changed = request.domain
-        domain = parse_resource_id(changed.name, "domains")
+        """Updates a domain's spec."""
+        requested_domain = request.domain
+        domain = parse_resource_id(requested_domain.name, "domains")
         check_domain(self._state, domain)
-        mask = split_update_mask(request, changed, "spec")["spec"]
+        mask = split_update_mask(request, requested_domain, "spec")["spec"]
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
-            check_etag(changed.etag, domain_etag(context.proposal, domain), f"domains/{domain}")
-            old = DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}")
-            old = old or domain_pb2.DomainSpec()
-            new = domain_pb2.DomainSpec(parent=old.parent)
-            new.MergeFrom(changed.spec)
-            spec = apply_update_mask(mask, old, new)
-            if spec.parent != old.parent:
+            check_etag(
+                requested_domain.etag, domain_etag(context.proposal, domain), f"domains/{domain}"
+            )
+            old_spec = DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}")
+            old_spec = old_spec or domain_pb2.DomainSpec()
+            new_spec = domain_pb2.DomainSpec(parent=old_spec.parent)
+            new_spec.MergeFrom(requested_domain.spec)
+            spec = apply_update_mask(mask, old_spec, new_spec)
+            if spec.parent != old_spec.parent:
                 raise InvalidField(
                     "spec.parent",
-                    f"of domain {domain} is {old.parent} for good; a domain cannot be moved",
+                    f"of domain {domain} is {old_spec.parent} and cannot be changed; a domain cannot be moved",
                 )
-            spec.conflict_strategy = spec.conflict_strategy or old.conflict_strategy
+            spec.conflict_strategy = spec.conflict_strategy or old_spec.conflict_strategy
             check_domain_spec(spec)
-            # The limit of a child that was deleted since must not prevent other changes.
-            limited = (each.domain for each in old.child_limits)
-            _require_children(spec, {*self._state.authority.children_of(domain), *limited})
+            # An existing limit for a since-deleted child must not block other changes.
+            limited_children = (limit.domain for limit in old_spec.child_limits)
+            _check_child_limits(
+                spec, {*self._state.authority.children_of(domain), *limited_children}
+            )
             record = self._state.authority.records.get(domain)
             _require_own_controller(spec, record.controller if record is not None else "")
             context.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
@@ -363,7 +382,7 @@ class DomainMethods(ServicePart):
             check_domain(self._state, domain)
         parent = record.parent if record is not None else ""
         if not parent:
-            raise WrongState(f"domain {domain} is the root; it cannot be deleted", domain=domain)
+            raise WrongState(f"cannot delete domain {domain}: it is the root domain", domain=domain)
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
@@ -380,80 +399,90 @@ class DomainMethods(ServicePart):
     async def transfer_authority(
         self, request: domain_pb2.TransferAuthorityRequest, caller: Caller
     ) -> domain_pb2.TransferAuthorityResponse:
-        """Begins, cancels or forces a transfer of the authority over a domain.
+        """Starts, cancels or forces a transfer of authority over a domain.
 
-        Raises the error of `unknown_target_error` if the caller may not see the target.
+        A target controller that is not visible to the caller is rejected as unknown (see `unknown_target_error`).
         """
         domain = check_id(request.domain, "domain")
         target = check_id(request.to_controller, "to_controller")
         check_text(request.reason, "reason")
         parent = require_transferable(self._state, domain).parent
-        served = self._state.keys.domain_of(target) or UNKNOWN_DOMAIN
-        is_above = self._state.authority.is_within(domain, served)
-        if not is_above and not self._replica.authorizer.sees(caller)(served):
+        target_domain = self._state.keys.domain_of(target) or UNKNOWN_DOMAIN
+        is_upstream = self._state.authority.is_within(domain, target_domain)
+        if not is_upstream and not self._replica.authorizer.sees(caller)(target_domain):
             raise unknown_target_error(target)
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag, authority_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE, parent)
-            me = context.proposal.identity.controller
+            own_controller = context.proposal.identity.controller
             record = plan_transfer(
-                self._state, me, domain, target, force=request.force, reason=request.reason
+                self._state,
+                own_controller,
+                domain,
+                target,
+                force=request.force,
+                reason=request.reason,
             )
             context.write(*authority_key(domain), record)
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
     async def _reader(self, request: Any, domains: Sequence[str], caller: Caller) -> DomainReader:
-        """Returns a reader of the present, or of the `as_of_time` of a request, for some domains."""
-        replica, sees = self._replica, self._replica.authorizer.sees(caller)
+        """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset."""
+        replica, is_visible = self._replica, self._replica.authorizer.sees(caller)
         is_basic = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
         if is_basic and getattr(request, "node_filter", ""):
-            raise InvalidField("node_filter", "needs the view SUMMARY")
+            raise InvalidField("node_filter", "requires the SUMMARY view")
         if is_historical_request(request):
             time_ms = parse_as_of_time_ms(request)
             facts = await domains_at(replica, domains, time_ms)
             freshness = freshness_at(replica, facts, time_ms)
-            past = (
-                None if is_basic else await self._summaries.past(request, domains, sees, freshness)
+            historical_summaries = (
+                None
+                if is_basic
+                else await self._summaries.past(request, domains, is_visible, freshness)
             )
-            return DomainReader(facts, freshness, past)
+            return DomainReader(facts, freshness, historical_summaries)
         if is_basic:
             return DomainReader(self._state, current_freshness(replica), None)
-        summaries = await self._summaries.present(request, domains, sees)
-        lags, usual = self._lags.latest, self._counts.usual
-        return DomainReader(self._state, summaries.freshness, summaries, lags, usual)
+        summaries = await self._summaries.present(request, domains, is_visible)
+        lags, baselines = self._lags.latest, self._counts.usual
+        return DomainReader(self._state, summaries.freshness, summaries, lags, baselines)
 
 
 def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:
-    """Raises `InvalidField` if a domain without a controller of its own keeps data: its data is already elsewhere."""
+    """Raises `InvalidField` if a domain without its own controller restricts data, which is already stored
+    outside it.
+    """
     if spec.restricted_data and not controller:
         raise InvalidField(
             "spec.restricted_data",
-            "needs a controller of the domain's own: set it for the domain whose controller serves this one",
+            "requires the domain to have its own controller; set it on the ancestor domain whose "
+            "controller serves this domain",
         )
 
 
-def _require_children(spec: domain_pb2.DomainSpec, children: Container[str]) -> None:
-    """Raises `InvalidField` for a limit that would have no effect, because it names no child."""
-    for number, limit in enumerate(spec.child_limits):
+def _check_child_limits(spec: domain_pb2.DomainSpec, children: Container[str]) -> None:
+    """Raises `InvalidField` if a child limit refers to a domain that is not in `children`."""
+    for index, limit in enumerate(spec.child_limits):
         if limit.domain and limit.domain not in children:
             raise InvalidField(
-                f"spec.child_limits[{number}].domain",
-                f"is {limit.domain}, which is no domain directly below this one",
+                f"spec.child_limits[{index}].domain",
+                f"refers to {limit.domain}, which is not a direct child of this domain",
             )
 
 
 def check_new_spec(spec: domain_pb2.DomainSpec) -> None:
-    """Raises `InvalidWrite` unless a new domain may have this spec."""
+    """Raises `InvalidWrite` if the spec is not valid for a new domain."""
     check_domain_spec(spec)
-    _require_children(spec, ())
+    _check_child_limits(spec, ())
     if spec.kind == domain_pb2.DOMAIN_KIND_GLOBAL:
-        raise InvalidField("spec.kind", "GLOBAL is the root's alone")
+        raise InvalidField("spec.kind", "can be GLOBAL only for the root domain")
 
 
-def require_new(facts: Facts, domain: str, parent: str) -> None:
-    """Raises `AlreadyExists` unless the id `domain` is free for a new child of `parent`."""
+def require_unused_domain_id(facts: Facts, domain: str, parent: str) -> None:
+    """Raises `AlreadyExists` unless the ID `domain` is available for a new child of `parent`."""
     subject = f"domains/{domain}"
     state = committed_state(facts)
     is_taken = state.authority.record_of(domain) is not None or domains_with_collision(
@@ -461,7 +490,7 @@ def require_new(facts: Facts, domain: str, parent: str) -> None:
     )
     if is_taken or facts.siblings(authority_key(domain)):
         raise AlreadyExists(
-            f"{subject} is taken, or was once; ids are never used again",
+            f"{subject} already exists or existed previously; domain IDs cannot be reused",
             subject=subject,
             next_step=NEW_ID_HINT,
         )
@@ -469,15 +498,17 @@ def require_new(facts: Facts, domain: str, parent: str) -> None:
         raise AlreadyExists(reserved, subject=subject, next_step=NEW_ID_HINT)
 
 
-def require_depth(state: FederationState, parent: str) -> None:
+def check_depth_limit(state: FederationState, parent: str) -> None:
     """Raises `InvalidWrite` if `parent` is too deep for a child, and `NotFound` if its depth is unknown."""
     path = state.authority.path_of(parent)
     if path is None:
         raise NotFound(
-            f"the path from the root to domain {parent} is not known here yet", domain=parent
+            f"the ancestors of domain {parent} have not been synced to this controller yet",
+            domain=parent,
         )
     if len(path) >= MAX_DEPTH:
         raise InvalidWrite(
-            f"domain {parent} is {len(path)} levels deep; at most {MAX_DEPTH} are allowed",
+            f"cannot create a child of domain {parent}: it is already {len(path)} levels deep (limit "
+            f"{MAX_DEPTH})",
             field="spec.parent",
         )

@@ -1,6 +1,7 @@
 """Finds the controllers that may consider themselves master-of-record of a domain.
 
-These are the masters named in concurrent authority records, and earlier masters that have not been heard from since.
+These are the masters-of-record in concurrent authority records, and former masters-of-record that have not been heard
+from since they were replaced.
 """
 
 from __future__ import annotations
@@ -21,42 +22,43 @@ from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
 
-#: Maximum number of earlier authority records to read. Masters before these have been heard from since, or never will
-#: be.
+#: Maximum number of earlier authority records to read. Masters-of-record older than that are assumed to have synced
+#: since, or to be permanently gone.
 MAX_EARLIER_RECORDS = 16
 
 
-async def claims_on(
+async def find_authority_claims(
     replica: Replica, domain: str, peers: Iterable[PeerView]
 ) -> list[authority_pb2.AuthorityClaim]:
-    """Returns the claims on a domain, the one in force first. Earlier masters are left out if the log cannot be read.
+    """Returns the authority claims on a domain, starting with the active claim.
 
-    The domain's authority must be known here. `peers` are the links to other controllers.
+    This controller must have the domain's authority record. `peers` are the links to other controllers. Former
+    masters-of-record are omitted if the event log cannot be read.
     """
     state, key = replica.state, authority_key(domain)
     record, term = state.authority.records[domain], state.authority.term_of(domain)
     winner = state.winner(key)
     if winner is None:
-        return [_claim(record.master_of_record, "ACTIVE", term)]
+        return [_build_claim(record.master_of_record, "ACTIVE", term)]
     time_ms = effective_ms(state, key, winner)
-    claims = [_claim(record.master_of_record, "ACTIVE", term, time_ms)]
+    claims = [_build_claim(record.master_of_record, "ACTIVE", term, time_ms)]
     if record.next_master:
-        claims.append(_claim(record.next_master, "NEXT", (), time_ms))
+        claims.append(_build_claim(record.next_master, "NEXT", (), time_ms))
     for sibling in state.siblings(key):
         concurrent, time_ms = sibling.body(), effective_ms(state, key, sibling)
         if concurrent.master_of_record != record.master_of_record:
             claims.append(
-                _claim(
+                _build_claim(
                     concurrent.master_of_record,
                     "CONFLICTING",
                     (*term[:-1], concurrent.term),
                     time_ms,
                 )
             )
-    # The controller that wrote the record knows of it, and so do peers that have acknowledged everything.
-    informed = {replica.config.controller.id, winner.origin.controller}
-    informed.update(claim.controller for claim in claims)
-    informed.update(
+    # The record is known to its author, and to peers that have acknowledged all events.
+    informed_controllers = {replica.config.controller.id, winner.origin.controller}
+    informed_controllers.update(claim.controller for claim in claims)
+    informed_controllers.update(
         peer.controller
         for peer in peers
         if peer.phase is SyncPhase.SYNCING and not (peer.debt is not None and peer.debt.events)
@@ -64,15 +66,15 @@ async def claims_on(
     if replica.freshness.is_stale:
         return claims
     with contextlib.suppress(LogError):
-        for controller in await _earlier_masters(replica, domain):
-            if controller not in informed:
-                heard = await _last_heard(replica, domain, controller)
-                if heard is not None and heard[0] < term:
-                    claims.append(_claim(controller, "FORMER", *heard))
+        for controller in await _read_former_masters_of_record(replica, domain):
+            if controller not in informed_controllers:
+                last_write = await _find_last_write(replica, domain, controller)
+                if last_write is not None and last_write[0] < term:
+                    claims.append(_build_claim(controller, "FORMER", *last_write))
     return claims
 
 
-def _claim(
+def _build_claim(
     controller: str, status: str, term_path: Term, time_ms: int | None = None
 ) -> authority_pb2.AuthorityClaim:
     return authority_pb2.AuthorityClaim(
@@ -83,23 +85,28 @@ def _claim(
     )
 
 
-async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
-    """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
+async def _read_former_masters_of_record(replica: Replica, domain: str) -> list[str]:
+    """Returns the masters-of-record from the authority records retained in the event log, newest first."""
     key = authority_key(domain)
     walk = HistoryWalk(
         HistoryReader(replica), head_refs(key, replica.state.siblings(key)), is_always_visible
     )
-    masters: list[str] = []
+    controllers: list[str] = []
     with contextlib.suppress(ReadLimitExceeded):
-        async for past in walk.events():
-            masters.append(past.event.authority.master_of_record)
-            if len(masters) > MAX_EARLIER_RECORDS:
+        async for historical in walk.events():
+            controllers.append(historical.event.authority.master_of_record)
+            if len(controllers) > MAX_EARLIER_RECORDS:
                 break
-    return list(dict.fromkeys(masters))
+    return list(dict.fromkeys(controllers))
 
 
-async def _last_heard(replica: Replica, domain: str, controller: str) -> tuple[Term, int] | None:
-    """Returns the term of a controller's last write to a domain, and its arrival here in ms since the epoch, if any."""
+async def _find_last_write(
+    replica: Replica, domain: str, controller: str
+) -> tuple[Term, int] | None:
+    """Returns the authority term and local arrival time of a controller's last write to a domain, or None.
+
+    The time is in milliseconds since the epoch.
+    """
     last_writes = [
         (time_ms, stream, stream_state.received)
         for stream, stream_state in replica.state.streams.items()

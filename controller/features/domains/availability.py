@@ -1,4 +1,4 @@
-"""Adds up for how long a node was connected, from its recorded transitions, the newest first."""
+"""Computes a node's uptime from its recorded connectivity transitions, processed newest first."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 
 from controller.fleet.connectivity.spectrum import Mode
 
-#: A node that connects at intervals is up as long as it keeps them.
-UP: Final = frozenset({
+#: Modes that count as up. A node that connects at intervals is up as long as it stays on schedule.
+UP_MODES: Final = frozenset({
     Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED, Mode.RETURNING, Mode.REPLAYING,
 })  # fmt: skip
 
-DOWN: Final = frozenset({Mode.AUTONOMOUS, Mode.DISCONNECTED})
+DOWN_MODES: Final = frozenset({Mode.AUTONOMOUS, Mode.DISCONNECTED})
 
 
 @dataclass(slots=True)
@@ -21,47 +21,48 @@ class AvailabilityTally:
     """The uptime of one node in a period. Durations are in milliseconds, times in milliseconds since the epoch."""
 
     start_ms: int
-    #: Everything from this time to the end of the period is counted already. Starts at the period's end.
+    #: The time from this point to the end of the period has been counted. Initially the end of the period.
     counted_from_ms: int
-    #: When nobody observed the node: start and end of each time. They do not overlap.
+    #: Non-overlapping (start, end) intervals during which no controller observed the node.
     unobserved: Sequence[tuple[int, int]] = ()
     up_ms: int = 0
     down_ms: int = 0
     unknown_ms: int = 0
-    #: How often the node went down.
+    #: The number of times that the node went down.
     outages: int = 0
 
     def add_unknown(self, since_ms: int) -> None:
-        """Adds the time since when nothing is known of the node."""
-        begin_ms, end_ms = self._consume(since_ms)
-        self.unknown_ms += end_ms - begin_ms
+        """Counts the not yet counted time after `since_ms` as unknown."""
+        start_ms, end_ms = self._consume(since_ms)
+        self.unknown_ms += end_ms - start_ms
 
     def add(self, mode: int, previous: int, since_ms: int) -> bool:
-        """Adds the time in a mode, up to the transition that was added before. Returns whether the state before it
-        matters too.
+        """Counts the time spent in `mode`, from `since_ms` until the previously added (later) transition.
+
+        Returns whether earlier transitions are needed to cover the period.
         """
-        begin_ms, end_ms = self._consume(since_ms)
+        start_ms, end_ms = self._consume(since_ms)
         unobserved_ms = sum(
-            max(0, min(end_ms, until_ms) - max(begin_ms, from_ms))
+            max(0, min(end_ms, until_ms) - max(start_ms, from_ms))
             for from_ms, until_ms in self.unobserved
         )
         self.unknown_ms += unobserved_ms
-        spent_ms = end_ms - begin_ms - unobserved_ms
-        if mode in UP:
+        spent_ms = end_ms - start_ms - unobserved_ms
+        if mode in UP_MODES:
             self.up_ms += spent_ms
-        elif mode in DOWN:
+        elif mode in DOWN_MODES:
             self.down_ms += spent_ms
-            self.outages += previous in UP and self.start_ms <= since_ms < end_ms
+            self.outages += previous in UP_MODES and self.start_ms <= since_ms < end_ms
         else:
             self.unknown_ms += spent_ms
         return since_ms > self.start_ms
 
     def _consume(self, since_ms: int) -> tuple[int, int]:
-        """Returns the part of the period since a time that is not added yet."""
-        # Clocks of controllers can differ, so a transition can seem later than the one that followed it.
-        begin_ms, end_ms = (
+        """Marks the period after `since_ms` as counted, and returns the (start, end) interval that this added."""
+        # Clock skew between controllers can make a transition appear later than its successor.
+        start_ms, end_ms = (
             max(self.start_ms, min(since_ms, self.counted_from_ms)),
             self.counted_from_ms,
         )
-        self.counted_from_ms = begin_ms
-        return begin_ms, end_ms
+        self.counted_from_ms = start_ms
+        return start_ms, end_ms

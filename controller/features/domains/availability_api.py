@@ -1,8 +1,8 @@
-"""Reports for how long nodes were connected in a period.
+"""Reports node uptime over a period.
 
-The report follows the history of each node back from its present state to the start of the period. All histories are
-followed together, the newest event first. So the log is read backwards once, without the commits that hold no
-transition, and memory depends on the number of nodes, not on that of their transitions.
+A report walks each node's history backwards from its current state to the start of the period. All histories are walked
+together, newest event first. As a result the event log is read only once, commits without transitions are skipped, and
+memory use grows with the number of nodes rather than the number of transitions.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ from federation.state.scan import StateScan
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import availability_pb2
 
-#: Nodes or events that are handled before other tasks may run: some milliseconds of work.
+#: Number of nodes or events to process before yielding to the event loop (a few milliseconds of work).
 SLICE_SIZE = 64
 
-#: Seconds between two reports of progress.
-PROGRESS_S = 1.0
+#: Seconds between progress messages.
+PROGRESS_INTERVAL_S = 1.0
 
 
 class AvailabilityReports(ServicePart):
-    """The reports of one replica, one at a time: each takes all the CPU time that calls leave."""
+    """Serves availability reports. Only one runs at a time, because a report uses all spare CPU time."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
@@ -71,26 +71,26 @@ class AvailabilityReports(ServicePart):
         if start_ms is None:
             raise InvalidField("start_time", "is required")
         if start_ms >= end_ms:
-            raise InvalidField("start_time", "is not before end_time, or in the future")
+            raise InvalidField("start_time", "must be in the past and before end_time")
         nodes = await select_nodes(self._replica, request, domains) if request.node_filter else None
         if self._is_busy:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "REPORT_RUNNING",
-                "another report on availability is being made; retry when it has ended",
+                "another availability report is in progress; retry when it has finished",
                 retry_after_ms=10_000,
             )
         self._is_busy = True
         try:
-            report = _Report(self._replica, domains, nodes, start_ms, end_ms)
-            async for step in report.steps():
-                yield step
+            report = _AvailabilityReport(self._replica, domains, nodes, start_ms, end_ms)
+            async for response in report.steps():
+                yield response
         finally:
             self._is_busy = False
 
 
-class _Report:
-    """One report, of all nodes of the domains or only of `nodes`. Times are in milliseconds since the epoch."""
+class _AvailabilityReport:
+    """Computes a report for `nodes`, or for all nodes in `domains`. Times are in milliseconds since the epoch."""
 
     def __init__(
         self,
@@ -105,12 +105,12 @@ class _Report:
         self._reader = HistoryReader(replica, limited=False)
         self._domains, self._nodes = domains, nodes
         self._start_ms, self._end_ms = start_ms, end_ms
-        #: The nodes whose history is not read to the start of the period, each with its domain.
+        #: The domain and tally of each node whose history has not yet been read back to the start of the period.
         self._tallies: dict[str, tuple[str, AvailabilityTally]] = {}
-        #: The next event of each of them, with its negative offset: a heap, the newest first.
+        #: A heap with the next event to read for each of those nodes. Log offsets are negated to pop the newest first.
         self._earlier: list[tuple[int, EventRef]] = []
         self._finished: list[availability_pb2.NodeAvailability] = []
-        #: By domain: when its controller had no leader, so that nobody observed its nodes.
+        #: The intervals in which each domain's controller had no leader and therefore did not observe its nodes.
         self._unobserved: dict[str, list[tuple[int, int]]] = {}
 
     async def steps(self) -> AsyncGenerator[availability_pb2.ReportAvailabilityResponse, None]:
@@ -122,12 +122,16 @@ class _Report:
         )
         for domain in self._domains:
             self._unobserved[domain] = await self._outages(domain)
-        subjects = [(d, s) for d in self._domains for s in self._state.subjects_of(d, "nodes")]
-        started, next_s = 0, 0.0
-        while started < len(subjects) or self._earlier:
-            if started < len(subjects):
-                self._begin(subjects[started : started + SLICE_SIZE])
-                started = min(started + SLICE_SIZE, len(subjects))
+        subjects = [
+            (domain_id, subject)
+            for domain_id in self._domains
+            for subject in self._state.subjects_of(domain_id, "nodes")
+        ]
+        started_count, next_progress_s = 0, 0.0
+        while started_count < len(subjects) or self._earlier:
+            if started_count < len(subjects):
+                self._begin(subjects[started_count : started_count + SLICE_SIZE])
+                started_count = min(started_count + SLICE_SIZE, len(subjects))
             else:
                 await self._read_earlier()
             for node in self._finished:
@@ -135,17 +139,19 @@ class _Report:
                 summary.incomplete_nodes += node.earlier_events_missing
                 yield availability_pb2.ReportAvailabilityResponse(node=node)
             self._finished = []
-            if time.monotonic() >= next_s:
-                next_s = time.monotonic() + PROGRESS_S
+            if time.monotonic() >= next_progress_s:
+                next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
                 progress = availability_pb2.AvailabilityProgress(
-                    nodes_done=started - len(self._tallies), nodes_total=len(subjects)
+                    nodes_done=started_count - len(self._tallies), nodes_total=len(subjects)
                 )
                 yield availability_pb2.ReportAvailabilityResponse(progress=progress)
             await asyncio.sleep(0)
         yield availability_pb2.ReportAvailabilityResponse(summary=summary)
 
     async def _outages(self, domain: str) -> list[tuple[int, int]]:
-        """Returns start and end of the outages of a domain's controller in the period."""
+        """Returns the (start, end) intervals of the outages of a domain's controller, back to the start of the
+        period.
+        """
         controllers = controller_chain(self._state.authority, domain)
         key = outage_key(*controllers[-1]) if controllers else None
         write = self._state.winner(key) if key is not None else None
@@ -156,19 +162,19 @@ class _Report:
             outage = event.controller_outage
             start_ms = outage.start_time.ToMilliseconds()
             outages.append((start_ms, outage.end_time.ToMilliseconds()))
-            earlier = causal_predecessors(ref, event)
-            if start_ms <= self._start_ms or not earlier:
+            predecessors = causal_predecessors(ref, event)
+            if start_ms <= self._start_ms or not predecessors:
                 return outages
-            ref = earlier[0]
-            past = await self._reader.event(ref)
-            if past is None:
+            ref = predecessors[0]
+            historical = await self._reader.event(ref)
+            if historical is None:
                 return outages
-            event = past.event
+            event = historical.event
 
     def _begin(self, subjects: Sequence[tuple[str, str]]) -> None:
-        """Adds the present state of some nodes, and finds the events before it."""
+        """Starts a tally for each node from its current state, and queues the preceding event."""
         if self._nodes is not None:
-            subjects = [each for each in subjects if self._nodes.has(each[1])]
+            subjects = [node_key for node_key in subjects if self._nodes.has(node_key[1])]
         scan = StateScan(self._state, [subject for _, subject in subjects])
         for domain, subject in subjects:
             home, key = find_node_home(scan, subject), Key(domain, subject, LINK_STATE)
@@ -176,8 +182,8 @@ class _Report:
             if home is None or home.domain != domain or write is None:
                 continue
             end_ms, existence = self._end_ms, Key(domain, subject, EXISTENCE)
-            if not exists(scan, domain, subject) and (deleted := scan.winner(existence)):
-                end_ms = min(end_ms, effective_ms(scan, existence, deleted))
+            if not exists(scan, domain, subject) and (tombstone := scan.winner(existence)):
+                end_ms = min(end_ms, effective_ms(scan, existence, tombstone))
             if end_ms > self._start_ms:
                 tally = AvailabilityTally(self._start_ms, end_ms, self._unobserved[domain])
                 tally.add_unknown(self._freshness.as_of_ms(domain) or 0)
@@ -187,29 +193,31 @@ class _Report:
     async def _read_earlier(self) -> None:
         for _ in range(min(SLICE_SIZE, len(self._earlier))):
             _, ref = heapq.heappop(self._earlier)
-            past = await self._reader.event(ref)
-            if past is not None:
-                self._add(ref, past.event)
+            historical = await self._reader.event(ref)
+            if historical is not None:
+                self._add(ref, historical.event)
             else:
                 self._finish(ref.key.subject, is_missing=True)
 
     def _add(self, ref: EventRef, event: event_pb2.Event) -> None:
-        """Adds a transition, and continues with the one before it unless the node is finished."""
+        """Counts a transition, and queues the preceding transition if the node's tally is incomplete."""
         subject, link = ref.key.subject, event.link_state
         since_ms = optional_ms(link, "since") or hlc_to_ms(event.stamp)
-        # A transition that was carried over from another domain follows once more, as the original.
-        previous = 0 if event.HasField("moved_from") else link.previous_mode
-        if not self._tallies[subject][1].add(link.mode, previous, since_ms):
+        # A transition copied from another domain is visited again as the original, so count the outage only there.
+        previous_mode = 0 if event.HasField("moved_from") else link.previous_mode
+        if not self._tallies[subject][1].add(link.mode, previous_mode, since_ms):
             self._finish(subject)
             return
-        earlier = causal_predecessors(ref, event)
+        predecessors = causal_predecessors(ref, event)
         by_offset = [
-            (-offset, each) for each in earlier if (offset := self._reader.offset(each)) is not None
+            (-offset, predecessor)
+            for predecessor in predecessors
+            if (offset := self._reader.offset(predecessor)) is not None
         ]
         if by_offset:
             heapq.heappush(self._earlier, min(by_offset))
         else:
-            self._finish(subject, is_missing=bool(earlier))
+            self._finish(subject, is_missing=bool(predecessors))
 
     def _finish(self, subject: str, *, is_missing: bool = False) -> None:
         domain, tally = self._tallies.pop(subject)

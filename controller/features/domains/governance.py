@@ -1,4 +1,4 @@
-"""The calls of DomainService by which a parent governs a child: it changes its autonomy and its sync, or retires it."""
+"""The DomainService RPCs with which a parent changes a child's autonomy and sync strategy, or retires the child."""
 
 from __future__ import annotations
 
@@ -28,33 +28,34 @@ from federation.writes.domains import retire_domain
 from federation.writes.transfers import authority_key, require_authority_record
 from souverix.v1 import authority_pb2, domain_pb2
 
-#: Shortest `SyncStrategy.frequency` in seconds. Links keep no finer time.
+#: Minimum `SyncStrategy.frequency`, in seconds. This is the timer resolution of sync links.
 MIN_FREQUENCY_S = 0.1
 
-#: How many domains a refusal names.
-MAX_DOMAINS_NAMED = 5
+#: Maximum number of domains listed in an error message.
+MAX_DOMAINS_LISTED = 5
 
 
-class Governance(ServicePart):
-    """The calls of one replica."""
+class DomainGovernance(ServicePart):
+    """Implements ChangeAuthority and RetireDomain."""
 
     async def change_authority(
         self, request: domain_pb2.ChangeAuthorityRequest, caller: Caller
     ) -> domain_pb2.ChangeAuthorityResponse:
-        """Changes the autonomy or the sync strategy in a domain's record. Its term stays.
+        """Changes the autonomy or sync strategy in a domain's authority record, without starting a new term.
 
-        Raises `InvalidWrite`, `NotFound`, and `WrongState` for a domain whose controller has no parent.
+        Raises `InvalidWrite` for an invalid request, `NotFound` for an unknown domain, and `WrongState` if the domain
+        is the root or has no controller of its own.
         """
         domain = check_id(request.domain, "domain")
         check_text(request.reason, "reason")
         if not (request.HasField("autonomy") or request.HasField("sync")):
             raise InvalidWrite("autonomy or sync is required", field="autonomy")
         check_sync(request.sync)
-        present = require_authority_record(self._state, domain)
-        if not (present.parent and present.controller):
-            why = "has no controller of its own" if present.parent else "is the root"
+        current_record = require_authority_record(self._state, domain)
+        if not (current_record.parent and current_record.controller):
+            problem = "has no controller of its own" if current_record.parent else "is the root"
             raise WrongState(
-                f"domain {domain} {why}, so it neither syncs with a parent nor is cut off from one",
+                f"domain {domain} {problem}, so autonomy and sync settings do not apply to it",
                 domain=domain,
             )
 
@@ -72,34 +73,44 @@ class Governance(ServicePart):
             context.write(*authority_key(domain), record)
 
         reply: domain_pb2.ChangeAuthorityResponse
-        reply = await write_domain(self._replica, request, caller, domain, decide, present.parent)
+        reply = await write_domain(
+            self._replica, request, caller, domain, decide, current_record.parent
+        )
         return reply
 
     async def retire_domain(
         self, request: domain_pb2.RetireDomainRequest, caller: Caller
     ) -> domain_pb2.RetireDomainResponse:
-        """Retires a domain, also a deleted one. Raises `InvalidField`, `NotFound` and `WrongState`."""
+        """Retires a domain, even if it is already deleted. Raises `InvalidField`, `NotFound` or `WrongState`."""
         domain, table = parse_resource_id(request.name, "domains"), self._state.authority
         check_text(request.reason, "reason")
         if not request.reason:
-            raise InvalidField("reason", "is required: the site is told it, if it comes back")
+            raise InvalidField(
+                "reason", "is required; it is shown to the retired site if the site reconnects"
+            )
         record = table.record_of(domain)
         if record is None:
-            raise NotFound(f"domain {domain} is not known here", domain=domain)
+            raise NotFound(f"domain {domain} not found on this controller", domain=domain)
         if not record.parent:
-            raise WrongState(f"domain {domain} is the root; it cannot be retired", domain=domain)
+            raise WrongState(f"cannot retire domain {domain}: it is the root domain", domain=domain)
 
         def decide(context: WriteContext) -> None:
             if domain in table.retired:
                 return
             check_etag(request.etag, domain_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE)
-            below = [d for d in table.subtree_of(domain)[1:] if is_known_domain(self._state, d)]
-            if below and not request.include_subtree:
+            descendants = [
+                domain_id
+                for domain_id in table.subtree_of(domain)[1:]
+                if is_known_domain(self._state, domain_id)
+            ]
+            if descendants and not request.include_subtree:
                 raise WrongState(
-                    f"domain {domain} has domains below it: {summarize_names(below, MAX_DOMAINS_NAMED)}",
+                    f"cannot retire domain {domain} because it has subdomains: "
+                    f"{summarize_names(descendants, MAX_DOMAINS_LISTED)}",
                     domain=domain,
-                    next_step="move what is to stay, and add --subtree to retire the rest with it",
+                    next_step="move out any nodes that you want to keep, then add --subtree to retire "
+                    "the subdomains too",
                 )
             if not request.force:
                 check_unused(self._replica, domain)
@@ -107,9 +118,9 @@ class Governance(ServicePart):
 
         # The parent of a retired domain may be retired itself.
         parent = next(
-            d
-            for d in reversed(table.path_of(record.parent) or (record.parent,))
-            if d not in table.retired
+            domain_id
+            for domain_id in reversed(table.path_of(record.parent) or (record.parent,))
+            if domain_id not in table.retired
         )
         reply: domain_pb2.RetireDomainResponse
         reply = await write_domain(self._replica, request, caller, domain, decide, parent)
@@ -117,7 +128,7 @@ class Governance(ServicePart):
 
 
 def draft_retirement(context: WriteContext, domain: str, reason: str) -> None:
-    """Drafts the retirement of a domain by a client."""
+    """Adds the retirement of a domain to a client's write."""
     retirement = authority_pb2.Retirement(
         domain=domain,
         reason=reason,
@@ -128,28 +139,28 @@ def draft_retirement(context: WriteContext, domain: str, reason: str) -> None:
 
 
 def check_unused(replica: Replica, domain: str) -> None:
-    """Raises `WrongState` if a domain is known to be in use, or one below it. A site that is cut off is not."""
+    """Raises `WrongState` if a domain or a descendant is known to be in use. A disconnected site counts as unused."""
     state, freshness = replica.state, current_freshness(replica)
     table, live_view = state.authority, replica.live_view(time.monotonic())
     unchecked = [domain]
-    for each in unchecked:
-        controller, problem = table.records[each].controller, ""
+    for candidate in unchecked:
+        controller, problem = table.records[candidate].controller, ""
         if not controller:
-            unchecked.extend(table.children_of(each))
-            problem = f"nodes live in {each}" if any(nodes_in(state, each)) else ""
-        elif freshness.schedules(each):
-            problem = f"{controller} syncs at intervals, and is on time"
-        elif len(hops_between(table, freshness.own_domain, each)) == 1:
-            is_linked = live_view is not None and live_view.reach.link_up(controller)
-            problem = f"{controller} is linked" if is_linked else ""
-        elif freshness.reachable(each):
-            problem = f"{controller} is linked"
+            unchecked.extend(table.children_of(candidate))
+            problem = f"{candidate} still has nodes" if any(nodes_in(state, candidate)) else ""
+        elif freshness.schedules(candidate):
+            problem = f"{controller} is still syncing on schedule"
+        elif len(hops_between(table, freshness.own_domain, candidate)) == 1:
+            is_connected = live_view is not None and live_view.reach.link_up(controller)
+            problem = f"{controller} is connected" if is_connected else ""
+        elif freshness.reachable(candidate):
+            problem = f"{controller} is connected"
         if problem:
             raise WrongState(
                 f"domain {domain} is in use: {problem}",
                 domain=domain,
-                next_step="move its nodes or stop its controller first; `souverixctl federation retire --force` "
-                "retires it as it is",
+                next_step="move its nodes or stop its controller first, or run `souverixctl "
+                "federation retire --force` to retire it anyway",
             )
 
 
@@ -161,15 +172,26 @@ async def write_domain(
     decide: Callable[[WriteContext], None],
     parent: str = "",
 ) -> Any:
-    """Makes a write of a domain, at its own master-of-record or at that of `parent`. Raises what `write` raises."""
+    """Commits a change to a domain and returns the RPC response. Propagates errors from `write`.
 
-    def show(facts: Facts, reply: Any) -> None:
+    Args:
+        replica: The replica that received the request.
+        request: The RPC request.
+        caller: The authenticated caller.
+        domain: The domain to change.
+        decide: A callback that validates the change and adds it to the proposal.
+        parent: If set, this domain's master-of-record performs the write instead of the changed domain's.
+    """
+
+    def fill_reply(facts: Facts, reply: Any) -> None:
         if "domain" in reply.DESCRIPTOR.fields_by_name:
             reply.domain.CopyFrom(compose_domain(facts, domain, current_freshness(replica)))
 
-    write_function, governing = (write_as_parent, parent) if parent else (write, domain)
+    write_function, governing_domain = (write_as_parent, parent) if parent else (write, domain)
     resource = f"domains/{domain}"
-    reply = await write_function(replica, request, caller, governing, resource, decide, show)
+    reply = await write_function(
+        replica, request, caller, governing_domain, resource, decide, fill_reply
+    )
     if reply.receipt.domain:
         reply.receipt.domain = domain
     return reply
@@ -179,4 +201,6 @@ def check_sync(sync: authority_pb2.SyncStrategy) -> None:
     """Raises `InvalidField` if the frequency is out of range."""
     frequency_s = sync.frequency.ToNanoseconds() / 1e9
     if sync.HasField("frequency") and not MIN_FREQUENCY_S <= frequency_s <= MAX_INTERVAL_S:
-        raise InvalidField("sync.frequency", f"must be from {MIN_FREQUENCY_S} seconds to 30 days")
+        raise InvalidField(
+            "sync.frequency", f"must be between {MIN_FREQUENCY_S} seconds and 30 days"
+        )

@@ -1,6 +1,6 @@
-"""Measures how far other controllers are behind this one, and keeps the measurements (`lag_history.py`).
+"""Measures the sync lag of other controllers relative to this controller, and stores it (see `lag_history.py`).
 
-This is local observation: it is not part of the log, and other replicas do not have it.
+The measurements are local to this replica and are not written to the event log.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from controller.replica.replica import Replica
 from controller.sync.peer_view import PeerView
 from federation.events.identifiers import is_valid_id
 
-#: Seconds between two measurements. So the largest values of a minute include short peaks.
+#: Seconds between measurements. Sampling several times a minute lets the per-minute maximum capture short peaks.
 POLL_INTERVAL_S = 10.0
 
-#: How long a new leader waits for a controller to connect, in seconds. Before that, it would count as behind since its
-#: last event, which may be days old.
-CONNECTS_WITHIN_S = 60.0
+#: How long a new leader waits for a controller to connect, in seconds. Without this grace period, the controller would
+#: appear to lag since its last event, which may be days old.
+CONNECT_GRACE_S = 60.0
 
-#: Most controllers that are measured, those near the root first. Their files take half a gigabyte.
+#: Maximum number of controllers to measure (half a gigabyte of files). Controllers near the root have priority.
 MAX_CONTROLLERS = 1000
 
 _log = logging.getLogger(__name__)
 
 
 class LagRecorder:
-    """The measurements of one replica. `peers` returns its links to other controllers."""
+    """Periodically records sync lag. `peers` returns this replica's links to other controllers."""
 
     def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]]) -> None:
         self._replica = replica
@@ -40,14 +40,14 @@ class LagRecorder:
         self.history = LagHistory(replica.config.controller.data_dir / "lag")
         #: The last measurement of each controller. Empty while this replica is not the leader.
         self.latest: dict[str, Lag] = {}
-        #: When each controller was last in sync, as measured before this leadership, in seconds since the epoch.
+        #: When each controller was last in sync before this replica became the leader, in seconds since the epoch.
         self._in_sync_s: dict[str, int] = {}
         self._leader_since_s = time.monotonic()
-        #: The controllers that have been in sync during this leadership.
+        #: The controllers that have been in sync since this replica became the leader.
         self._connected: set[str] = set()
 
     async def run(self, journal: Journal) -> None:
-        """Measures until cancelled."""
+        """Records measurements until cancelled."""
         self._leader_since_s, logged_error = time.monotonic(), ""
         self._connected.clear()
         with contextlib.suppress(OSError):
@@ -64,24 +64,25 @@ class LagRecorder:
             self.latest = {}
 
     def measure(self) -> dict[str, Lag]:
-        """Returns the current lags by controller ID, omitting unknown ones. Only the leader knows any."""
+        """Returns the current lag of each controller whose lag is known. The result is empty on a standby."""
         if not self._replica.is_leader:
             return {}
-        is_settled = time.monotonic() - self._leader_since_s >= CONNECTS_WITHIN_S
+        is_grace_over = time.monotonic() - self._leader_since_s >= CONNECT_GRACE_S
         table, freshness = self._replica.state.authority, current_freshness(self._replica)
         debts = {peer.controller: peer.debt for peer in self._peers()}
-        domain_of = {
+        domain_by_controller = {
             record.controller: domain
-            for domain, record in reversed(table.records.items())  # The topmost one counts.
+            for domain, record in reversed(table.records.items())  # The topmost domain wins.
             if record.controller != self._replica.config.controller.id
-            and is_valid_id(record.controller)  # It names a file.
+            and is_valid_id(record.controller)  # The ID is used as a file name.
         }
         by_depth = sorted(
-            domain_of, key=lambda controller: len(table.path_of(domain_of[controller]) or ())
+            domain_by_controller,
+            key=lambda controller: len(table.path_of(domain_by_controller[controller]) or ()),
         )
         lags = {}
         for controller in by_depth[:MAX_CONTROLLERS]:
-            domain, behind_ms = domain_of[controller], 0
+            domain, behind_ms = domain_by_controller[controller], 0
             if freshness.as_of_ms(domain) is None and debts.get(controller) is None:
                 continue  # A remote link that never came up has no failure record, and would count as in sync.
             since_ms = freshness.unreachable_since_ms(domain)
@@ -91,14 +92,17 @@ class LagRecorder:
                 since_ms = max(since_ms, self._in_sync_s.get(controller, 0) * 1000)
                 behind_ms = freshness.now_ms - since_ms
                 is_offline = (
-                    is_settled
+                    is_grace_over
                     or controller in self._connected
                     or freshness.is_between_syncs(domain)
                 )
                 if not since_ms or not is_offline:
-                    continue  # It was never heard, or may connect at any moment.
-            debt, waiting = debts.get(controller), None
+                    # The controller has never been seen, or is still within the connection grace period.
+                    continue
+            debt, waiting_events = debts.get(controller), None
             if debt is not None:
-                behind_ms, waiting = max(behind_ms, debt.behind_ms), debt.events
-            lags[controller] = Lag(freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting)
+                behind_ms, waiting_events = max(behind_ms, debt.behind_ms), debt.events
+            lags[controller] = Lag(
+                freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting_events
+            )
         return lags

@@ -1,6 +1,6 @@
-"""Records which of two nodes with one id has lost it, and tells the parent when a declined domain is deleted.
+"""Records the loser when two nodes have the same ID, and notifies the parent when a domain that it rejected is deleted.
 
-What is due is decided in `federation/writes/node_chains.py` and `federation/sync/name_claims.py`.
+The decisions are made in `federation/writes/node_chains.py` and `federation/sync/name_claims.py`.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from federation.state.names import COLLECTION
 from federation.sync.name_claims import pending_withdrawals, write_withdrawals
 from federation.writes.node_chains import pending_collisions, record_collisions
 
-#: The key for all declined domains.
+#: The queue key that stands for all rejected domains.
 DOMAINS = "domains"
 
 
-class NameCollisions(Reconciler[str]):
-    """The keys are nodes ("nodes/{id}"), and `DOMAINS`."""
+class NameCollisionReconciler(Reconciler[str]):
+    """Reconciles name collisions. Queue keys are node subjects ("nodes/{id}") and `DOMAINS`."""
 
     def begin(self) -> None:
-        """Adds the declined domains, and all nodes that are known in several domains."""
+        """Queues the rejected domains, and all node IDs that occur in more than one domain."""
         self.queue.add(DOMAINS)
         self.queue.scan(self._nodes)
 

@@ -1,6 +1,7 @@
-"""Records the times in which this controller had no leader, because nobody recorded the connectivity of its nodes then.
+"""Records the periods in which this controller had no leader, during which node connectivity was not observed.
 
-Each leader stores a heartbeat beside the log. The next one compares it with its own time.
+The leader periodically stores a heartbeat alongside the event log. A new leader detects an outage by comparing the last
+heartbeat with its own clock.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from federation.events.aspects import CONTROLLER_OUTAGE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 
-#: Seconds between two heartbeats. etcd keeps each until its history is compacted: 100 MB in a year.
+#: Seconds between heartbeats. etcd retains every revision until compaction, which amounts to 100 MB per year.
 HEARTBEAT_INTERVAL_S = 60.0
 
-#: Shorter outages are not recorded: the last heartbeat can be as old as its interval before a fail-over.
+#: Shorter gaps are ignored, because the last heartbeat can be a full interval old even in a normal failover.
 MIN_OUTAGE_MS = 120_000
 
 
@@ -36,7 +37,7 @@ class OutageRecorder:
         self._replica = replica
 
     async def run(self, journal: Journal) -> None:
-        """Records the outage before this leadership, if there was one. Then stores heartbeats until cancelled."""
+        """Records any outage that preceded this leader's election, then stores heartbeats until cancelled."""
         heartbeat = DurableRecord(self._replica.log, journal, "sign-of-life")
         last_ms, now_ms = int(await heartbeat.load() or 0), wall_clock_ms()
         if last_ms and now_ms - last_ms >= MIN_OUTAGE_MS:

@@ -1,9 +1,9 @@
-"""Keeps two numbers for each minute or hour of the last 30 days, in a file for each thing that was measured.
+"""Stores 30-day time series on disk, with one file per series and two values per minute or hour.
 
-Each file is a ring buffer indexed by time: a point overwrites the one from 30 days before. A slot that still holds an
-older point marks a gap in the measurements.
+Each file is a ring buffer indexed by time, so a new point overwrites the point from 30 days earlier. A slot that still
+contains an older point marks a gap in the measurements.
 
-All functions block on disk I/O, and raise `OSError` unless stated.
+All methods block on disk I/O, and raise `OSError` unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ import numpy as np
 
 from controller.eventlog.disk import disk_unwritable_reason
 
-KEPT_DAYS: Final = 30
+RETENTION_DAYS: Final = 30
 
-#: Share of the times with usual values. Of 30 days, seven hours are not usual.
-USUAL_PERCENT: Final = 99
+#: The percentile used as the baseline. Values exceed it for about seven hours in 30 days.
+BASELINE_PERCENTILE: Final = 99
 
-#: The time is the number of the minute or hour since the epoch.
+#: The on-disk format of a point. `time` is in minutes or hours since the epoch.
 _POINT: Final = np.dtype([("time", "<u4"), ("first", "<u4"), ("second_plus_1", "<u4")])
 
-#: Larger values are stored as this one.
+#: Larger values are clamped to this limit.
 _MAX_VALUE: Final = 2**32 - 1
 
 Point = TypeVar("Point", bound=tuple[int, int, int | None])
 
 
 class PointHistory(Generic[Point]):
-    """The files in one directory. Each is named by the id of what was measured.
+    """A directory of time series files, each named by the ID of the measured object.
 
-    A point is a time and two numbers; the second is None if it is unknown. `make_point` builds a point from these
-    three.
+    A point consists of a time and two values, the second of which is None if unknown. `make_point` builds a point from
+    these three fields.
     """
 
     def __init__(
@@ -47,14 +47,14 @@ class PointHistory(Generic[Point]):
         self._directory = directory
         self._make_point = make_point
         self._points_per_day = points_per_day
-        self._capacity = KEPT_DAYS * points_per_day
+        self._capacity = RETENTION_DAYS * points_per_day
 
     def add(self, measured: Mapping[str, Point]) -> None:
-        """Adds measurements. Of several at one time, the largest values are kept."""
+        """Stores one point per series. If a point already exists for that time, keeps the maximum of each value."""
         self._directory.mkdir(parents=True, exist_ok=True)
         for name, (time, first, second) in measured.items():
-            plus_1 = 0 if second is None else second + 1
-            point = (time, min(first, _MAX_VALUE), min(plus_1, _MAX_VALUE))
+            second_plus_1 = 0 if second is None else second + 1
+            point = (time, min(first, _MAX_VALUE), min(second_plus_1, _MAX_VALUE))
             offset = time % self._capacity * _POINT.itemsize
             file = os.open(self._directory / name, os.O_RDWR | os.O_CREAT, 0o644)
             try:
@@ -65,51 +65,63 @@ class PointHistory(Generic[Point]):
             finally:
                 os.close(file)
 
-    def add_if_possible(self, measured: Mapping[str, Point]) -> str:
-        """Like `add`, but returns the error message instead of raising; empty on success."""
+    def add_if_possible(self, measurements: Mapping[str, Point]) -> str:
+        """Like `add`, but returns an error message instead of raising. Returns an empty string on success."""
         try:
             problem = disk_unwritable_reason(self._directory.parent)
             if not problem:
-                self.add(measured)
+                self.add(measurements)
         except OSError as error:
             return str(error)
         return problem
 
     def read(self, name: str, first_time: int, end_time: int, interval: int) -> list[Point]:
-        """Returns the largest values of each interval, in order. Intervals without a measurement are left out."""
+        """Returns the maximum values of each interval in time order, omitting intervals without measurements.
+
+        Args:
+            name: The series to read.
+            first_time: The inclusive start, in the series' time unit (minutes or hours) since the epoch.
+            end_time: The exclusive end, in the same unit.
+            interval: The length of each interval, in the same unit.
+        """
         points = self._load(name, first_time, end_time)
         if not len(points):
             return []
         points = points[np.argsort(points["time"])]
-        begins, starts = np.unique(points["time"] // interval * interval, return_index=True)
-        largest = (
-            np.maximum.reduceat(points[field], starts) for field in ("first", "second_plus_1")
+        start_times, start_indexes = np.unique(
+            points["time"] // interval * interval, return_index=True
+        )
+        maxima = (
+            np.maximum.reduceat(points[field], start_indexes)
+            for field in ("first", "second_plus_1")
         )
         return [
-            self._make_point(begin, first, plus_1 - 1 if plus_1 else None)
-            for begin, first, plus_1 in zip(
-                begins.tolist(), *(column.tolist() for column in largest), strict=True
+            self._make_point(start_time, first, second_plus_1 - 1 if second_plus_1 else None)
+            for start_time, first, second_plus_1 in zip(
+                start_times.tolist(), *(column.tolist() for column in maxima), strict=True
             )
         ]
 
     def usual(self, name: str, now: int) -> Point | None:
-        """Returns the 99th percentile of the values, or None if less than a day was measured.
+        """Returns the 99th percentile of the values, or None if there is less than a day of measurements.
 
-        The last 24 hours do not count, so that a new problem stays unusual.
+        The last 24 hours are excluded so that a new problem does not raise the baseline.
         """
         points = self._load(name, now - self._capacity, now - self._points_per_day)
         if len(points) < self._points_per_day:
             return None
-        first, plus_1 = (
-            int(np.percentile(points[field], USUAL_PERCENT, method="lower"))
+        first, second_plus_1 = (
+            int(np.percentile(points[field], BASELINE_PERCENTILE, method="lower"))
             for field in ("first", "second_plus_1")
         )
-        return self._make_point(int(points["time"].min()), first, plus_1 - 1 if plus_1 else None)
+        return self._make_point(
+            int(points["time"].min()), first, second_plus_1 - 1 if second_plus_1 else None
+        )
 
     def remove_old(self, now_s: float) -> None:
-        """Removes the files of what was not measured for 30 days."""
+        """Removes the series that have not been updated for 30 days."""
         for path in self._files():
-            if path.stat().st_mtime < now_s - KEPT_DAYS * 86_400:
+            if path.stat().st_mtime < now_s - RETENTION_DAYS * 86_400:
                 path.unlink()
 
     def _files(self) -> list[Path]:

@@ -1,7 +1,7 @@
 """RegisterChild: adds a child controller whose keys were created elsewhere, for example with an offline CA.
 
-Automation repeats this call for years with the files of the first day. A repeat therefore never changes what the log
-already says about the child: it grants no key, replaces no CA and resets no setting.
+Configuration management tools may repeat this RPC for years with the original files. A repeated request therefore never
+changes the child's recorded state: it does not grant a key, replace a CA or reset a setting.
 """
 
 from __future__ import annotations
@@ -12,7 +12,11 @@ from dataclasses import replace
 from cryptography import x509
 
 from controller.auth.caller import Caller
-from controller.features.domains.api import check_new_spec, require_depth, require_new
+from controller.features.domains.api import (
+    check_depth_limit,
+    check_new_spec,
+    require_unused_domain_id,
+)
 from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
@@ -35,24 +39,24 @@ from souverix.v1 import domain_pb2
 
 
 class ChildRegistration(ServicePart):
-    """Serves RegisterChild on one replica."""
+    """Implements RegisterChild."""
 
     async def register_child(
         self, request: domain_pb2.RegisterChildRequest, caller: Caller
     ) -> domain_pb2.RegisterChildResponse:
-        """Registers a child controller, or confirms that it is registered.
+        """Registers a child controller, or confirms that it is already registered.
 
-        Raises `InvalidWrite` for an invalid request, `NotFound` for an unknown parent, `AlreadyExists` if an id is
-        taken or the request contradicts the registered child, and `WrongState` for a revoked key.
+        Raises `InvalidWrite` for an invalid request, `NotFound` for an unknown parent, `AlreadyExists` if an ID is in
+        use or the request does not match the registered child, and `WrongState` for a revoked key.
         """
-        # The default goes into the request, which may be forwarded to another domain's controller.
+        # Store the default in the request, which may be forwarded to another domain's controller.
         request.spec.parent = request.spec.parent or self._own_domain
-        child = _declaration(request)
+        child = _parse_declaration(request)
         domain, parent = child.domain, child.spec.parent
         ca = _parse_ca(request.ca_certificate, domain) if request.ca_certificate else None
         check_domain(self._state, parent)
         if not self._is_registered(child):
-            # Also checked before forwarding, because an upstream controller knows more ids than the parent.
+            # Also check before forwarding, because an upstream controller knows more IDs than the parent.
             self._check_ids_are_free(child)
 
         def decide(context: WriteContext) -> None:
@@ -67,8 +71,8 @@ class ChildRegistration(ServicePart):
                 return
             check_autonomy(context, OPERATE, parent)
             self._verify_ca(ca, child)
-            fact = CertificateAuthority(domain=domain, certificates=[request.ca_certificate])
-            context.write(*trust_key(domain), fact)
+            ca_record = CertificateAuthority(domain=domain, certificates=[request.ca_certificate])
+            context.write(*trust_key(domain), ca_record)
 
         reply: domain_pb2.RegisterChildResponse
         reply = await write_domain(self._replica, request, caller, domain, decide, parent)
@@ -93,8 +97,8 @@ class ChildRegistration(ServicePart):
         check_domain(context.proposal, parent)
         check_autonomy(context, OPERATE, parent)
         self._check_ids_are_free(child)
-        require_new(context.proposal, child.domain, parent)
-        require_depth(self._state, parent)
+        require_unused_domain_id(context.proposal, child.domain, parent)
+        check_depth_limit(self._state, parent)
         if not table.records[parent].controller:
             raise InvalidField("spec.parent", f"is {parent}, which has no controller to sync with")
         if child.master_of_record not in (child.controller, *table.controllers_above(parent)):
@@ -107,18 +111,20 @@ class ChildRegistration(ServicePart):
         """Checks that a request describes the registered child. A key that has since been rotated still matches."""
         state, domain, controller = self._state, child.domain, child.controller
         entitlements = state.keys.entitlements(controller, compute_key_id(child.public_key))
-        incarnations = [each.first_incarnation for each in entitlements if each.domain == domain]
-        grant_key = f"to grant a new key, run `souverixctl federation grant-key {controller} KEY`"
+        incarnations = [grant.first_incarnation for grant in entitlements if grant.domain == domain]
+        grant_key_hint = (
+            f"to grant a new key, run `souverixctl federation grant-key {controller} KEY`"
+        )
         if not incarnations:
             raise AlreadyExists(
                 f"{controller} is already registered with a different public key",
                 domain=domain,
-                next_step=grant_key,
+                next_step=grant_key_hint,
             )
-        revoked = state.validity.bounds.sealed_incarnation(controller)
-        if revoked and max(incarnations) <= revoked:
+        revoked_incarnation = state.validity.bounds.sealed_incarnation(controller)
+        if revoked_incarnation and max(incarnations) <= revoked_incarnation:
             raise WrongState(
-                f"this key of {controller} was revoked", domain=domain, next_step=grant_key
+                f"this key of {controller} was revoked", domain=domain, next_step=grant_key_hint
             )
         record = state.authority.records[domain]
         if request.level and request.level != record.level:
@@ -126,7 +132,7 @@ class ChildRegistration(ServicePart):
             raise AlreadyExists(
                 f"{domain} is already registered with level {level}, which cannot be changed",
                 domain=domain,
-                next_step=f"repeat the command with --level {level}",
+                next_step=f"run the command again with --level {level}",
             )
 
     def _verify_ca(self, ca: x509.Certificate, child: DomainDeclaration) -> None:
@@ -153,7 +159,7 @@ class ChildRegistration(ServicePart):
             ) from error
 
 
-def _declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
+def _parse_declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
     """Validates a request and fills in the defaults. Raises `InvalidWrite`."""
     domain = check_id(request.domain_id, "domain_id")
     parent = check_id(request.spec.parent, "spec.parent")

@@ -1,4 +1,4 @@
-"""Logs the settings that differ from the log, each once while it does."""
+"""Logs a warning whenever the configuration file starts to disagree with the replicated state."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from federation.state.applied import AppliedCommit
 _log = logging.getLogger(__name__)
 
 
-class SettingsReporter:
-    """Follows the log of one replica. Each replica has its own settings."""
+class ConfigMismatchReporter:
+    """Watches for configuration mismatches. Runs on every replica, because each has its own configuration file."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._logged: list[ConfigMismatch] = []
 
     async def run(self) -> None:
-        """Logs differences until cancelled."""
+        """Logs new mismatches until cancelled."""
         await self._replica.replayed()
         self._report()
         with self._replica.changes.listen(self._on_commit):
@@ -33,9 +33,9 @@ class SettingsReporter:
 
     def _report(self) -> None:
         config, state = self._replica.config, self._replica.state
-        found = [*find_config_mismatches(config, state), *find_ca_mismatches(config, state)]
-        for each in found:
-            if each not in self._logged:
-                fields = {"setting": each.setting, "reason": each.message}
-                _log.warning("a setting differs from the log", extra=fields)
-        self._logged = found
+        mismatches = [*find_config_mismatches(config, state), *find_ca_mismatches(config, state)]
+        for mismatch in mismatches:
+            if mismatch not in self._logged:
+                fields = {"setting": mismatch.setting, "reason": mismatch.message}
+                _log.warning("configured value differs from the replicated state", extra=fields)
+        self._logged = mismatches

@@ -1,4 +1,4 @@
-"""Prepares the summaries for one answer: of all nodes or of those of a filter, now or at a past time."""
+"""Builds the domain summaries for a response, optionally with a node filter or at a point in time."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from controller.rpc.scopes import retired_since
 from controller.rpc.selection import NodeSelection, select_nodes
 
 
-class Summaries:
-    """The summaries of one replica. Its methods raise what `select_nodes` raises."""
+class DomainSummaryBuilder:
+    """Builds and caches domain summaries. Methods propagate errors from `select_nodes`."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._cache: SummaryCache = {}
 
     async def present(
-        self, request: Any, domains: Sequence[str], sees: DomainVisibility
+        self, request: Any, domains: Sequence[str], is_visible: DomainVisibility
     ) -> DomainSummaries:
-        """Returns the summaries of some domains."""
+        """Returns the current summaries of `domains`."""
         replica, nodes = self._replica, self._replica.nodes
         await nodes.caught_up()
-        clusters = await self._clusters(domains, nodes.tree, sees)
+        clusters = await self._clusters(domains, nodes.tree, is_visible)
         summaries = DomainSummaries(
             nodes.columns,
             nodes.oldest_reports,
@@ -49,57 +49,70 @@ class Summaries:
         )
         if not clusters and not getattr(request, "node_filter", ""):
             return summaries
-        selection = await select_nodes(replica, request, _within(domains, nodes.tree, clusters))
-        return await _counted(summaries, request, selection, clusters)
+        selection = await select_nodes(
+            replica, request, _domains_to_count(domains, nodes.tree, clusters)
+        )
+        return await _apply_selection(summaries, request, selection, clusters)
 
     async def past(
-        self, request: Any, domains: Sequence[str], sees: DomainVisibility, freshness: Freshness
+        self,
+        request: Any,
+        domains: Sequence[str],
+        is_visible: DomainVisibility,
+        freshness: Freshness,
     ) -> DomainSummaries:
-        """Returns the summaries of some domains at the `as_of_time` of a request. `freshness` is of that time."""
+        """Returns the summaries of `domains` at the request's `as_of_time`. `freshness` must be for the same time."""
         replica = self._replica
         tree = DomainTree(replica.state, retired_since(replica.state, request))
-        clusters = await self._clusters(domains, tree, sees)
-        selection = await select_nodes(replica, request, _within(domains, tree, clusters))
+        clusters = await self._clusters(domains, tree, is_visible)
+        selection = await select_nodes(replica, request, _domains_to_count(domains, tree, clusters))
         facts = await conflicts_at(replica, lambda _: True, freshness.now_ms)
         conflicts = Counter(key.domain for key in facts.conflicts.open_keys)
         columns = selection.columns
-        if clusters:  # The links to the controllers of the members count, too.
+        if clusters:  # Freshness also depends on the controllers of the cluster members.
             freshness = selection.freshness
         summaries = DomainSummaries(
             columns, OldestReports(columns), tree, freshness, {}, conflicts, {}
         )
-        return await _counted(summaries, request, selection, clusters)
+        return await _apply_selection(summaries, request, selection, clusters)
 
     async def _clusters(
-        self, domains: Sequence[str], tree: DomainTree, sees: DomainVisibility
+        self, domains: Sequence[str], tree: DomainTree, is_visible: DomainVisibility
     ) -> dict[str, Members]:
-        """Returns the members of those domains that have some."""
+        """Returns the cluster members by domain, omitting domains without members."""
         clusters = {}
         for domain in filter(self._replica.nodes.graph.edges().memberships, domains):
-            members = await members_of(self._replica, tree.subtree(domain), sees)
+            members = await members_of(self._replica, tree.subtree(domain), is_visible)
             if members.domains:
                 clusters[domain] = members
         return clusters
 
 
-def _within(domains: Sequence[str], tree: DomainTree, clusters: dict[str, Members]) -> list[str]:
-    """Returns the domains whose nodes are counted."""
-    below = {each for domain in domains for each in tree.subtree(domain)}
-    return sorted(below.union(*(each.domains for each in clusters.values())))
+def _domains_to_count(
+    domains: Sequence[str], tree: DomainTree, clusters: dict[str, Members]
+) -> list[str]:
+    """Returns the domains whose nodes are counted: the subtrees of `domains` and the domains of cluster members."""
+    subtree_domains = {descendant for domain in domains for descendant in tree.subtree(domain)}
+    return sorted(subtree_domains.union(*(members.domains for members in clusters.values())))
 
 
-async def _counted(
+async def _apply_selection(
     summaries: DomainSummaries, request: Any, selection: NodeSelection, clusters: dict[str, Members]
 ) -> DomainSummaries:
-    """Adds what the totals of whole domains do not tell."""
+    """Adds cluster summaries and applies the node filter. Neither can be derived from per-domain totals."""
     columns, mask, by_cluster = selection.columns, selection.mask, {}
     for cluster, members in clusters.items():
-        within = members.mask(columns) | columns.in_domains(set(summaries.tree.subtree(cluster)))
-        by_cluster[cluster] = await build_subset(columns, within[: len(mask)] & mask)
+        in_cluster = members.mask(columns) | columns.in_domains(
+            set(summaries.tree.subtree(cluster))
+        )
+        by_cluster[cluster] = await build_subset(columns, in_cluster[: len(mask)] & mask)
     if getattr(request, "node_filter", ""):
         nodes = await build_subset(columns, mask)
         summaries = replace(
             summaries, columns=nodes, oldest=OldestReports(nodes), cache={}, waiting={}
         )
-    domains = {each: _within([each], summaries.tree, {each: clusters[each]}) for each in clusters}
+    domains = {
+        cluster: _domains_to_count([cluster], summaries.tree, {cluster: clusters[cluster]})
+        for cluster in clusters
+    }
     return replace(summaries, clusters=by_cluster, cluster_domains=domains)

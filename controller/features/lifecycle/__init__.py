@@ -10,7 +10,7 @@ from controller.rpc.host import Host
 
 
 def install(host: Host) -> None:
-    """Runs the reconcilers of the lifecycle."""
+    """Registers the lifecycle reconcilers, which run on the leader."""
     host.run_on_leader(MaintenanceExpiry(host.replica))
     host.run_on_leader(LifecycleReconciler(host.replica))
     host.run_on_leader(QuarantineReconciler(host.replica))

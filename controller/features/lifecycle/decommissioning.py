@@ -1,6 +1,7 @@
-"""Works through the checklist of decommissioning nodes, and retires them.
+"""Runs the decommissioning checklist for each decommissioning node, then retires the node.
 
-The steps are done in order. A node does its steps by command; if it cannot, or fails, a person must confirm the step.
+Steps run in order. Steps that run on the node are sent to it as commands. If the node cannot run a step or the step
+fails, a user must confirm the step manually.
 """
 
 from __future__ import annotations
@@ -33,34 +34,34 @@ from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
 
-#: Seconds between two checks for nodes that have answered.
+#: Seconds between checks for command results.
 POLL_INTERVAL_S = 2.0
 
-#: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are decommissioned.
-_ALL = "nodes"
+#: The queue key that triggers a scan of all nodes. Other keys are node subjects ("nodes/{id}").
+_ALL_NODES = "nodes"
 
-_CERTIFICATES = lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED
+_REVOKE_CERTIFICATES_STEP = lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED
 
 
-class _Due(NamedTuple):
-    """What is to be written about a node."""
+class _DecommissionAction(NamedTuple):
+    """The writes that advance a node's decommissioning."""
 
     lifecycle: Key
-    #: The command that asks the node to do the next step, or the revocation of its certificates. None: neither.
+    #: The command for the node's next step, or the revocation of its certificates, or None if neither is needed.
     fact: tuple[Key, Message] | None
-    #: The step that is done then. None: the node must do it first.
+    #: The step to mark as complete, or None if the node has yet to run it.
     step: lifecycle_pb2.DecommissionStep | None
     evidence: Mapping[str, str]
 
 
 class DecommissionReconciler(Reconciler[str]):
-    """Decommissions nodes of the domains of which this controller is master-of-record."""
+    """Decommissions nodes in the domains for which this controller is master-of-record."""
 
     needs_recovery = True
 
     def begin(self) -> None:
         """See `Reconciler.begin`."""
-        self.queue.add(_ALL)
+        self.queue.add(_ALL_NODES)
 
     def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
@@ -69,7 +70,7 @@ class DecommissionReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        if key == _ALL:
+        if key == _ALL_NODES:
             columns = self.replica.nodes.columns
             phase = lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING
             mask = columns.column("present") & (columns.column("phase") == phase)
@@ -79,66 +80,74 @@ class DecommissionReconciler(Reconciler[str]):
         is_due = self._due(StateScan(self.state), key) is not None
         return partial(self._advance, subject=key) if is_due else None
 
-    def _due(self, facts: Facts, subject: str) -> _Due | None:
-        """Returns what is to be written now, or None if others must act first."""
-        node_at = find_node(facts, subject)
-        if node_at is None or not self.decides(node_at.home.domain):
+    def _due(self, facts: Facts, subject: str) -> _DecommissionAction | None:
+        """Returns the next action, or None if progress depends on the node, a user or another controller."""
+        location = find_node(facts, subject)
+        if location is None or not self.decides(location.home.domain):
             return None
-        key = Key(node_at.home.domain, subject, LIFECYCLE)
+        key = Key(location.home.domain, subject, LIFECYCLE)
         step = next_step(key.read(facts))
         if step is None or find_conflicted_aspects(facts, [(key, facts.siblings(key))]):
             return None
         if step in NODE_STEPS:
             return self._due_by_node(facts, key, step)
-        if step != _CERTIFICATES or self.replica.credentials is None:
-            return _Due(key, None, step, {})
+        if step != _REVOKE_CERTIFICATES_STEP or self.replica.credentials is None:
+            return _DecommissionAction(key, None, step, {})
         now_ms = self.replica.steady_clock.now_ms()
-        revoked, spec = build_node_revocation(facts, *key[:2], "the node is decommissioned", now_ms)
-        # Only a controller of the issuing domain, or one above, can revoke them.
-        is_own = self.state.authority.is_within(
-            revoked.domain, self.replica.config.controller.domain
+        revocation_key, spec = build_node_revocation(
+            facts, *key[:2], "the node is decommissioned", now_ms
         )
-        if not is_own or not self.replica.revocations.has_room(*revoked[:2]):
+        # Only the issuing domain's controller or an upstream controller can revoke the certificates.
+        can_revoke = self.state.authority.is_within(
+            revocation_key.domain, self.replica.config.controller.domain
+        )
+        if not can_revoke or not self.replica.revocations.has_room(*revocation_key[:2]):
             return None
-        return _Due(key, (revoked, spec), step, {"revocation": resource_name(*revoked[:2])})
+        return _DecommissionAction(
+            key, (revocation_key, spec), step, {"revocation": resource_name(*revocation_key[:2])}
+        )
 
     def _due_by_node(
         self, facts: Facts, key: Key, step: lifecycle_pb2.DecommissionStep
-    ) -> _Due | None:
+    ) -> _DecommissionAction | None:
         node = key.subject.partition("/")[2]
-        began = decommission_start_ms(self.replica.histories.of(key.subject, LIFECYCLE))
-        command = build_step_command(node, step, began, self.me, self.replica.steady_clock.now_ms())
-        issued = Key(key.domain, command_subject(command.command_id), COMMAND)
-        if facts.winner(issued) is None:
-            return _Due(key, (issued, command), None, {})
+        start_ms = decommission_start_ms(self.replica.histories.of(key.subject, LIFECYCLE))
+        command = build_step_command(
+            node, step, start_ms, self.me, self.replica.steady_clock.now_ms()
+        )
+        command_key = Key(key.domain, command_subject(command.command_id), COMMAND)
+        if facts.winner(command_key) is None:
+            return _DecommissionAction(key, (command_key, command), None, {})
         delivery = get_delivery(facts, DeliveryTarget(key.domain, command.command_id, node))
         is_done = delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED
-        return _Due(key, None, step, extract_evidence(delivery)) if is_done else None
+        return _DecommissionAction(key, None, step, extract_evidence(delivery)) if is_done else None
 
     def _advance(self, proposal: Proposal, subject: str) -> None:
-        due = self._due(proposal, subject)
-        if due is None:
+        action = self._due(proposal, subject)
+        if action is None:
             return
-        if due.fact is not None:
-            key, body = due.fact
+        if action.fact is not None:
+            key, body = action.fact
             proposal.write(*key, body, principal=self.principal)
-        if due.step is None:
+        if action.step is None:
             return
         record = audit_pb2.AuditRecord(
             action="node.decommission_step",
-            resource=resource_name(due.lifecycle.domain, subject),
-            reason=lifecycle_pb2.DecommissionStep.Name(due.step),
-            details=due.evidence,
+            resource=resource_name(action.lifecycle.domain, subject),
+            reason=lifecycle_pb2.DecommissionStep.Name(action.step),
+            details=action.evidence,
         )
-        reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
+        reason = ", ".join(f"{name} {value}" for name, value in action.evidence.items())
         confirm = TransitionRequest(
-            LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step
+            LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, reason, step=action.step
         )
-        self._transition(proposal, due.lifecycle, confirm)
-        if next_step(due.lifecycle.read(proposal)) is None:
-            retire = TransitionRequest(LifecycleTrigger.RETIRE, "the whole checklist is done")
-            self._transition(proposal, due.lifecycle, retire)
-        self.audit(proposal, due.lifecycle.domain, record)
+        self._transition(proposal, action.lifecycle, confirm)
+        if next_step(action.lifecycle.read(proposal)) is None:
+            retire = TransitionRequest(
+                LifecycleTrigger.RETIRE, "all decommissioning steps are complete"
+            )
+            self._transition(proposal, action.lifecycle, retire)
+        self.audit(proposal, action.lifecycle.domain, record)
 
     def _transition(self, proposal: Proposal, key: Key, request: TransitionRequest) -> None:
         new_state = apply_transition(key.read(proposal), request, proposal.wall_ms)

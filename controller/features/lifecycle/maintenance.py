@@ -1,4 +1,4 @@
-"""Ends the maintenance of nodes when its time has expired."""
+"""Takes nodes out of maintenance when their maintenance period expires."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, lifecycle_pb2
 
-#: Longest time between two checks, in seconds. If the wall clock is set forward, this is noticed within that time.
-LONGEST_WAIT_S = 30.0
+#: Maximum seconds between checks. This limits how long a forward jump of the wall clock goes unnoticed.
+MAX_WAIT_S = 30.0
 
 
 class MaintenanceExpiry(Reconciler[Key]):
-    """Ends maintenance in the domains of which this controller is master-of-record. Keys are those of lifecycles."""
+    """Ends expired maintenance in the domains for which this controller is master-of-record. Queues lifecycle keys."""
 
     needs_recovery = True
 
     def begin(self) -> None:
-        """Adds the nodes that may be in maintenance."""
+        """Queues the nodes that may be in maintenance."""
         self.queue.scan(self._nodes)
 
     def _nodes(self) -> Iterator[Key | None]:
@@ -44,12 +44,12 @@ class MaintenanceExpiry(Reconciler[Key]):
 
     async def reconcile(self, key: Key) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        recorded = self._recorded(StateScan(self.state), key)
-        if recorded is None or not recorded.HasField("expire_time"):
+        lifecycle = self._recorded(StateScan(self.state), key)
+        if lifecycle is None or not lifecycle.HasField("expire_time"):
             return None
-        remaining_ms = recorded.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()
+        remaining_ms = lifecycle.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()
         return (
-            min(remaining_ms / 1000, LONGEST_WAIT_S)
+            min(remaining_ms / 1000, MAX_WAIT_S)
             if remaining_ms > 0
             else partial(self._end, key=key)
         )
@@ -65,9 +65,11 @@ class MaintenanceExpiry(Reconciler[Key]):
             self.audit(proposal, key.domain, record)
 
     def _recorded(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
-        """Returns the state of a node, or None if it is gone, or another controller decides."""
+        """Returns a node's lifecycle state, or None if the node was deleted or moved, or has another
+        master-of-record.
+        """
         home = find_node_home(facts, key.subject) if self.decides(key.domain) else None
         if home is None or home.domain != key.domain or not exists(facts, *key[:2]):
             return None
-        recorded: lifecycle_pb2.LifecycleState | None = key.read(facts)
-        return recorded
+        lifecycle: lifecycle_pb2.LifecycleState | None = key.read(facts)
+        return lifecycle

@@ -1,7 +1,7 @@
-"""Quarantines nodes that break the rules of their domain for too long.
+"""Quarantines nodes that violate their domain's quarantine rules for too long.
 
-The rules are in `controller/fleet/lifecycle/quarantine.py`. How long a node has broken one is counted from when this
-leader first saw it, in the columns of the read model.
+The rules are defined in `controller/fleet/lifecycle/quarantine.py`. A breach is timed from when the current leader
+first observed it in the read model.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2
 
-#: Seconds between two scans of all nodes. Rules tolerate a breach for minutes or hours.
+#: Seconds between scans of all nodes. Rules tolerate a breach for minutes or hours.
 POLL_INTERVAL_S = 10.0
 
-#: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are due.
-_ALL = "nodes"
+#: The queue key that triggers a scan of all nodes. Other keys are the nodes to quarantine ("nodes/{id}").
+_ALL_NODES = "nodes"
 
 
 class QuarantineReconciler(Reconciler[str]):
-    """Quarantines nodes of the domains of which this controller is master-of-record."""
+    """Quarantines nodes in the domains for which this controller is master-of-record."""
 
     needs_recovery = True
 
@@ -44,13 +44,13 @@ class QuarantineReconciler(Reconciler[str]):
         super().__init__(replica)
         self._breaches = RuleBreaches()
         self._due: dict[str, Breach] = {}
-        #: The rules of the domains for which this controller decides. None: they must be read again.
+        #: The cached rules of those domains, or None if they must be reloaded.
         self._rules: dict[str, domain_pb2.QuarantineRules] | None = None
 
     def begin(self) -> None:
-        """Resets the breach timers of an earlier leadership."""
+        """Resets the breach timers left from an earlier period as leader, and queues a scan."""
         self._breaches, self._rules = RuleBreaches(), None
-        self.queue.add(_ALL)
+        self.queue.add(_ALL_NODES)
 
     def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
@@ -59,7 +59,7 @@ class QuarantineReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        if key == _ALL:
+        if key == _ALL_NODES:
             self._requeue_all()
             return POLL_INTERVAL_S
         is_due = self._decide(StateScan(self.state), key) is not None
@@ -73,7 +73,7 @@ class QuarantineReconciler(Reconciler[str]):
             )
             self._rules = {domain: rules for domain, rules in domain_rules if rules is not None}
         if not self._rules:
-            # Nothing is measured meanwhile.
+            # Breaches are not tracked while there are no rules, so discard the timers.
             self._breaches = RuleBreaches()
             return
         columns = self.replica.nodes.columns
@@ -82,10 +82,10 @@ class QuarantineReconciler(Reconciler[str]):
             self.queue.add(subject)
 
     def _quarantine(self, proposal: Proposal, subject: str) -> None:
-        decided = self._decide(proposal, subject)
-        if decided is None:
+        decision = self._decide(proposal, subject)
+        if decision is None:
             return
-        key, request = decided
+        key, request = decision
         new_state = apply_transition(key.read(proposal), request, proposal.wall_ms)
         proposal.write(*key, new_state, principal=self.principal)
         record = audit_pb2.AuditRecord(

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import TypeVar
 
-from controller.features.conflicts.api import conflict_message
+from controller.features.conflicts.api import build_conflict_message
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.commands.delivery import DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import delivery_key, get_delivery_state
@@ -39,7 +39,7 @@ async def add_consequences(
     shown.SetInParent()
     conflicts = await _conflicts(state, events)
     for conflict_id in conflicts[:MAX_LISTED]:
-        if not budget.try_add(conflict := conflict_message(state, conflict_id)):
+        if not budget.try_add(conflict := build_conflict_message(state, conflict_id)):
             break
         shown.conflicts.append(conflict)
     unconfirmed = {

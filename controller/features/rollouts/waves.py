@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.commands.targets import may_be_updated
+from controller.features.commands.targets import can_start_update
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.desired.change_rules import ConstraintLevel, check_levels
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
@@ -138,4 +138,4 @@ def is_permitted(
     """Returns which nodes `levels` and their own constraints allow to change now. An emergency obeys only `levels`."""
     if is_emergency:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
-    return may_be_updated(snapshot, rows, levels, obeys_windows=obeys_windows)
+    return can_start_update(snapshot, rows, levels, obeys_windows=obeys_windows)

@@ -7,7 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from controller.features.domains.lag_history import DAY_MINUTES, KEPT_MINUTES, Lag, LagHistory
+from controller.features.domains.lag_history import (
+    MINUTES_PER_DAY,
+    RETENTION_MINUTES,
+    Lag,
+    LagHistory,
+)
 
 #: A minute of the year 2026.
 NOW = 29_800_000
@@ -50,11 +55,11 @@ def test_longer_intervals_have_the_largest_values_within(history: LagHistory) ->
 def test_a_file_does_not_grow_and_forgets_what_is_older_than_thirty_days(
     history: LagHistory, tmp_path: Path
 ) -> None:
-    for minute in (NOW, NOW + 3, NOW + KEPT_MINUTES, NOW + 2 * KEPT_MINUTES - 1):
+    for minute in (NOW, NOW + 3, NOW + RETENTION_MINUTES, NOW + 2 * RETENTION_MINUTES - 1):
         history.add({"zone": Lag(minute, 1, 1)})
     minutes = [point.minute for point in history.read("zone", 1, NOW * 2, 1)]
-    assert minutes == [NOW + 3, NOW + KEPT_MINUTES, NOW + 2 * KEPT_MINUTES - 1]
-    assert (tmp_path / "lag" / "zone").stat().st_size <= 12 * KEPT_MINUTES
+    assert minutes == [NOW + 3, NOW + RETENTION_MINUTES, NOW + 2 * RETENTION_MINUTES - 1]
+    assert (tmp_path / "lag" / "zone").stat().st_size <= 12 * RETENTION_MINUTES
 
 
 def test_files_of_controllers_that_are_gone_are_removed(
@@ -62,21 +67,21 @@ def test_files_of_controllers_that_are_gone_are_removed(
 ) -> None:
     history.add({"gone": Lag(NOW, 1, 1), "here": Lag(NOW, 1, 1)})
     os.utime(tmp_path / "lag" / "gone", (0, 0))
-    history.open(KEPT_MINUTES * 60 + 1)
+    history.open(RETENTION_MINUTES * 60 + 1)
     assert [path.name for path in (tmp_path / "lag").iterdir()] == ["here"]
 
 
 def test_what_is_usual_is_seldom_exceeded_and_does_not_count_the_last_day(
     history: LagHistory,
 ) -> None:
-    first = NOW - 3 * DAY_MINUTES
+    first = NOW - 3 * MINUTES_PER_DAY
     for minute in range(first, NOW - 1):
-        is_outage = minute % 1000 == 0 or minute >= NOW - DAY_MINUTES
+        is_outage = minute % 1000 == 0 or minute >= NOW - MINUTES_PER_DAY
         lag = Lag(minute, 9000, 5000) if is_outage else Lag(minute, minute % 10, minute % 20)
         history.add({"zone": lag})
     assert history.usual("zone", NOW) == Lag(first, 9, 19)
     assert (
-        history.usual("zone", NOW - DAY_MINUTES - 1) is None
+        history.usual("zone", NOW - MINUTES_PER_DAY - 1) is None
     )  # Less than a day was measured before.
     assert history.usual("never-measured", NOW) is None
 

@@ -62,7 +62,7 @@ async def test_a_controller_that_has_not_connected_yet_is_not_measured_at_first(
 ) -> None:
     await until((zone.replica.config.controller.data_dir / "lag").exists, "a measurement")
     assert lags.latest == {}
-    monkeypatch.setattr(lag_recorder, "CONNECTS_WITHIN_S", 0.0)
+    monkeypatch.setattr(lag_recorder, "CONNECT_GRACE_S", 0.0)
     await until(lambda: PARENT in lags.latest)
 
 

@@ -12,7 +12,7 @@ import pytest
 from controller.features.domains import node_counts
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
-from controller.features.domains.node_counts import DAY_HOURS, NodeCountRecorder, NodeCounts
+from controller.features.domains.node_counts import HOURS_PER_DAY, NodeCountRecorder, NodeCounts
 from controller.features.domains.point_history import PointHistory
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
@@ -33,7 +33,7 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 def history(controller: Controller) -> PointHistory[NodeCounts]:
     """What the recorder keeps."""
     directory = controller.replica.config.controller.data_dir / "node-counts"
-    return PointHistory(directory, NodeCounts, DAY_HOURS)
+    return PointHistory(directory, NodeCounts, HOURS_PER_DAY)
 
 
 @pytest.fixture
@@ -81,8 +81,8 @@ async def test_a_domain_shows_what_it_seldom_exceeds(
     assert not (await methods.get_domain(request, as_caller())).domain.HasField("usual_node_counts")
 
     now = int(time.time()) // 3600
-    for hour in range(now - 3 * DAY_HOURS, now - 10):
-        is_new = hour > now - DAY_HOURS
+    for hour in range(now - 3 * HOURS_PER_DAY, now - 10):
+        is_new = hour > now - HOURS_PER_DAY
         history.add({ROOT: NodeCounts(hour, 500 if is_new else 1, 600 if is_new else 40)})
     later = NodeCountRecorder(replica)
     methods = DomainMethods(replica, list, LagRecorder(replica, list), later)

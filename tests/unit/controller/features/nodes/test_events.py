@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from controller.auth.caller import Caller
-from controller.features.commands.targets import matching_nodes
+from controller.features.commands.targets import find_matching_nodes
 from controller.features.nodes import events as fleet_events
 from controller.features.nodes.reads import whole_node
 from controller.fleet.facts import timestamp
@@ -143,7 +143,7 @@ async def test_changes_select_by_the_recorded_phase(
 ) -> None:
     await report(active, state(app="1:APPLYING"))
     found = await active.stub.ListNodes(node_pb2.ListNodesRequest(filter=text, for_change=True))
-    targets = matching_nodes(Snapshot(active.replica.nodes.columns, 0, {}), ["global"], text)
+    targets = find_matching_nodes(Snapshot(active.replica.nodes.columns, 0, {}), ["global"], text)
     assert len(found.nodes) == len(targets) == count
 
 
