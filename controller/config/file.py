@@ -14,7 +14,7 @@ from controller.config.sections import (
     DomainDownstreamSection,
     DomainLifecycleSection,
 )
-from souverix.dial.proxies import ip_of, join, split
+from souverix.dial.proxies import join_host_port, parse_ip, split_host_port
 from souverix.formats.backup.keys import parse_recipient
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import host_of, is_loopback, is_private_url, shared_ports
@@ -115,11 +115,11 @@ def listen_addresses(config: ControllerConfig) -> dict[str, str]:
 
 def member_bind_address(config: ControllerConfig) -> str:
     """Returns the bind address of the replica's etcd member, using the host of `listen.address` if possible."""
-    host = split(config.listen.address)[0]
+    host = split_host_port(config.listen.address)[0]
     # etcd binds only IP addresses, and treats 0.0.0.0 as the wildcard for both IPv4 and IPv6.
-    if (ip := ip_of(host)) is None or ip.is_unspecified:
+    if (ip := parse_ip(host)) is None or ip.is_unspecified:
         host = "127.0.0.1" if is_loopback(host) else "0.0.0.0"  # noqa: S104 the member requires TLS
-    return join(host, split(config.log.member_address)[1])
+    return join_host_port(host, split_host_port(config.log.member_address)[1])
 
 
 def _find_duplicates(section_path: str, name: str, sections: Iterable[object]) -> Iterator[str]:

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from controller.eventlog.etcd.access import TlsFiles
-from souverix.dial.proxies import ip_of, split
+from souverix.dial.proxies import parse_ip, split_host_port
 from souverix.trust.certificates import to_pem
 from souverix.trust.durable_files import write_durably
 from souverix.trust.keys import TlsKey, new_tls_key
@@ -75,8 +75,8 @@ class Membership:
 
     def issue(self, address: str, directory: Path) -> TlsFiles:
         """Issues a server and client certificate for the member at `address` into `directory`. Raises `OSError`."""
-        pem, key, (host, _) = self.authority.encode(), new_tls_key(), split(address)
-        ip = ip_of(host)
+        pem, key, (host, _) = self.authority.encode(), new_tls_key(), split_host_port(address)
+        ip = parse_ip(host)
         names = [
             x509.DNSName(host) if ip is None else x509.IPAddress(ip),
             x509.IPAddress(ip_address("127.0.0.1")),

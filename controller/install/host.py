@@ -39,7 +39,7 @@ from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import controller_id_for_domain
 from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.join.errors import JoinRefused, JoinUnavailable
-from souverix.join.listener import Pinned, ask_controller
+from souverix.join.listener import PinnedRoots, call_controller
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.join.token import Token
 from souverix.pkcs11.keys import (
@@ -397,11 +397,11 @@ class Installation:
             """Does nothing. Connecting has already verified the listener's identity."""
 
         address = self.bound(self.enrollment_port).replace(_ALL_ADDRESSES, "127.0.0.1")
-        pinned = Pinned(roots=read_roots(KeyStore(self.data_dir).tls_files.roots))
+        pinned = PinnedRoots(roots=read_roots(KeyStore(self.data_dir).tls_files.roots))
         deadline_s = time.monotonic() + self.wait_s
         while True:
             try:
-                return await ask_controller([address], self.domain, pinned, do_nothing)
+                return await call_controller([address], self.domain, pinned, do_nothing)
             except JoinUnavailable:
                 if time.monotonic() > deadline_s:
                     raise

@@ -26,11 +26,21 @@ from controller.scheduling.steady_clock import utc_now
 from controller.sync.pending_grants import admit_command
 from federation.events.identifiers import controller_id_for_domain
 from souverix.agent.v1 import join_pb2
-from souverix.join.child import MAX_ANSWER_BYTES, ask_parent, grant_in, request_text
+from souverix.join.child import (
+    MAX_RESPONSE_BYTES,
+    format_request_file,
+    parse_grant,
+    request_child_grant,
+)
 from souverix.join.errors import JoinRefused, JoinUnavailable
-from souverix.join.listener import Pinned, VerifiedController, answer_of, ask_issuer
-from souverix.join.pending_key import pending_key
-from souverix.join.token import Token, given_token, token_options
+from souverix.join.listener import (
+    PinnedRoots,
+    VerifiedController,
+    call_join_method,
+    call_token_issuer,
+)
+from souverix.join.pending_key import load_or_create_pending_key
+from souverix.join.token import Token, read_token_options, token_options
 from souverix.settings.options import option
 from souverix.trust.authority import Authority, new_request
 from souverix.trust.certificates import fingerprint, parse_der
@@ -95,7 +105,7 @@ def join_command(
     if request_out and answer:
         raise click.UsageError("--request-out and --answer are mutually exclusive")
     with report_errors():
-        join_token = given_token(token, token_file)
+        join_token = read_token_options(token, token_file)
         if join_token.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
             if admins:
                 raise click.UsageError(
@@ -123,15 +133,17 @@ def join_command(
                 token=join_token.secret, request=csr, signing_key=signer.public_key
             )
             if request_out is not None:
-                write_file(request_out, request_text(join_token, request).encode(), private=True)
+                write_file(
+                    request_out, format_request_file(join_token, request).encode(), private=True
+                )
                 print_status(
                     f"copy {request_out} to the parent site and run: souverixctl pki admit FILE --out ANSWER"
                 )
                 return
-            grant = grant_in(
-                answer.read(MAX_ANSWER_BYTES)
+            grant = parse_grant(
+                answer.read(MAX_RESPONSE_BYTES)
                 if answer is not None
-                else asyncio.run(ask_parent(join_token, request, installation.wait_s))
+                else asyncio.run(request_child_grant(join_token, request, installation.wait_s))
             )
             installation.write_keys(signer, *verify_grant(grant, join_token, key))
             if grant.HasField("replacement"):
@@ -157,7 +169,7 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     return (
         credentials is not None
         and credentials.current.path == (*token.details.path, installation.domain)
-        and Pinned.by(token).fingerprint in map(fingerprint, credentials.current.roots)
+        and PinnedRoots.by(token).fingerprint in map(fingerprint, credentials.current.roots)
     )
 
 
@@ -208,7 +220,7 @@ def _ensure_pending_keys(installation: Installation) -> tuple[Ed25519Signer, Tls
     with as_service_user():
         if not path.exists():
             write_file(path, Ed25519Signer.generate().pem, private=True)
-        return Ed25519Signer.load(path), key or pending_key(directory)
+        return Ed25519Signer.load(path), key or load_or_create_pending_key(directory)
 
 
 def verify_grant(
@@ -216,7 +228,7 @@ def verify_grant(
 ) -> tuple[Authority, tuple[x509.Certificate, ...]]:
     """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRefused`."""
     try:
-        roots = Pinned.by(token).of([parse_der(der) for der in grant.roots], grant.successions)
+        roots = PinnedRoots.by(token).of([parse_der(der) for der in grant.roots], grant.successions)
         chain = [parse_der(der) for der in grant.certificates[:-1]]
         ca = Authority.opened(key, chain, roots, utc_now())
     except TrustError as error:
@@ -266,13 +278,13 @@ async def wait_until_in_sync(token: Token, wait_s: float) -> None:
 
     async def wait(verified: VerifiedController, stub: Any) -> bool:
         request = join_pb2.GetChildLinkRequest(token=token.secret)
-        while not (await answer_of(verified.route, stub.GetChildLink, request)).in_sync:
+        while not (await call_join_method(verified.route, stub.GetChildLink, request)).in_sync:
             if time.monotonic() > deadline_s:
                 return False
             await asyncio.sleep(POLL_INTERVAL_S)
         return True
 
-    if not await ask_issuer(token, wait, wait_s):
+    if not await call_token_issuer(token, wait, wait_s):
         raise JoinUnavailable(
             f"{token.details.name} has joined and is running, but is not in sync with {token.domain} "
             f"after {wait_s:g} s. Run `souverix-controller doctor` to check its connection to "

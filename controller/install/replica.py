@@ -48,10 +48,10 @@ from souverix.formats.backup.layout import (
     InvalidBackup,
 )
 from souverix.formats.backup.reader import BackupReader
-from souverix.join.child import request_text
+from souverix.join.child import format_request_file
 from souverix.join.errors import JoinRefused
-from souverix.join.listener import Pinned
-from souverix.join.replica import ask_leader
+from souverix.join.listener import PinnedRoots
+from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
 from souverix.settings.addresses import address_of, advertised, host_of, is_loopback
@@ -110,7 +110,7 @@ def join_as_replica(
             member_port=member_port,
         )
         if request_out is not None:
-            write_file(request_out, request_text(token, request).encode(), private=True)
+            write_file(request_out, format_request_file(token, request).encode(), private=True)
             print_status(
                 f"send {request_out} to an operator, who must run: souverixctl pki admit FILE --out ANSWER"
             )
@@ -119,7 +119,7 @@ def join_as_replica(
             file = answer or (installation.unfinished / "answer").open("w+b")
         with file:
             if answer is None:
-                asyncio.run(ask_leader(token, request, file, installation.wait_s))
+                asyncio.run(download_replica_backup(token, request, file, installation.wait_s))
             try:
                 reader = BackupReader(file, key)
                 offline_recipient = None if answer is None else request.recipient_public_key
@@ -149,7 +149,7 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     return (
         credentials is not None
         and credentials.current.path == tuple(token.details.path)
-        and Pinned.by(token).fingerprint in map(fingerprint, credentials.current.roots)
+        and PinnedRoots.by(token).fingerprint in map(fingerprint, credentials.current.roots)
         and config.controller.replica == token.details.name
     )
 
@@ -224,7 +224,7 @@ def _install(
 def check_origin(ca: Authority, files: dict[str, bytes], token: Token) -> None:
     """Raises `JoinRefused` unless the CA chains to the token's root CA or to a successor of that root."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
-    Pinned.by(token).of(ca.certificates[-1:], bundle.successions)
+    PinnedRoots.by(token).of(ca.certificates[-1:], bundle.successions)
 
 
 def check_key_possession(ca: Authority, files: dict[str, bytes], recipient: bytes) -> None:

@@ -14,7 +14,7 @@ from controller.eventlog.errors import LogError
 from controller.eventlog.etcd_log import EtcdLog
 from controller.replica.replica import Replica
 from souverix.dial.learning import MAX_REPLICAS
-from souverix.dial.proxies import split
+from souverix.dial.proxies import split_host_port
 from souverix.settings.addresses import address_of
 from souverix.v1 import replica_pb2
 
@@ -90,8 +90,10 @@ def _detect_local_address(endpoints: Sequence[str], listen_address: str) -> str:
     """Returns this host's address on the route to etcd, with the port of `listen_address`, or "" if unknown. Blocks."""
     for endpoint, family in product(endpoints, (socket.AF_INET, socket.AF_INET6)):
         with suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(split(endpoint.rpartition("://")[2]))  # Selects a route, sends nothing.
-            return address_of(probe.getsockname()[0], split(listen_address)[1])
+            probe.connect(
+                split_host_port(endpoint.rpartition("://")[2])
+            )  # Selects a route, sends nothing.
+            return address_of(probe.getsockname()[0], split_host_port(listen_address)[1])
     return ""
 
 

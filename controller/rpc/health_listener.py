@@ -9,7 +9,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING
 
 from controller.rpc.health import PROBE_TIMEOUT_S
-from souverix.dial.proxies import split
+from souverix.dial.proxies import split_host_port
 from souverix.settings.addresses import NOT_BOUND, is_wildcard
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class HealthListener:
         """Opens the port. Like the gRPC listeners, a wildcard covers IPv4 and IPv6. Raises `OSError`."""
         if not self._address:
             return
-        host, port = split(self._address)
+        host, port = split_host_port(self._address)
         try:
             self._server = await asyncio.start_server(
                 self._respond, None if is_wildcard(host) else host, port, limit=MAX_REQUEST_BYTES

@@ -32,7 +32,7 @@ from federation.sync.grants import read_grant
 from federation.sync.session import SyncSession
 from federation.sync.settings import HEARTBEAT_MS, PeerRole, SyncSessionSettings
 from souverix.dial import dialer as dial
-from souverix.dial.status import reason_of
+from souverix.dial.status import get_error_reason
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.tasks import spawn
 from souverix.transport.path import MAX_WINDOW_BYTES
@@ -394,6 +394,6 @@ async def _receive_frames(
                 leader_hints.append(response.frame.goodbye.leader_address)
             yield response.frame
     except grpc.aio.AioRpcError as error:
-        if (reason := _GOODBYE_REASONS.get(reason_of(error))) is None:
+        if (reason := _GOODBYE_REASONS.get(get_error_reason(error))) is None:
             raise ConnectionError(f"{error.code().name}: {error.details()}") from error
         yield sync_pb2.Frame(goodbye=sync_pb2.Goodbye(reason=reason, message=error.details()))

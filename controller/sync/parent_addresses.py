@@ -13,7 +13,7 @@ from controller.eventlog.errors import LogError
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from souverix.dial.learning import is_direct, learn
+from souverix.dial.learning import is_direct, learn_addresses
 from souverix.dial.routes import Route
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
@@ -55,7 +55,7 @@ class ParentAddresses:
         direct = is_direct(route, self._learned, advertised.controllers)
         uses_tls = self._replica.credentials is not None
         previous = self._learned
-        self._learned = learn(
+        self._learned = learn_addresses(
             self._configured,
             previous,
             advertised.controllers,

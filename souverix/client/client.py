@@ -21,7 +21,7 @@ from grpc import StatusCode
 from souverix.client.connections import Connections
 from souverix.client.contexts import Context
 from souverix.client.errors import ClientError, Refused, WaitedTooLong
-from souverix.dial.attempts import awaited
+from souverix.dial.attempts import maybe_await
 from souverix.dial.dialer import Connection, Unreachable
 from souverix.dial.limits import chunk_bytes, transit_s
 from souverix.dial.routes import Route
@@ -190,7 +190,7 @@ class AsyncClient:
                     raise
                 action = "resuming" if resume_token else "restarting and may have missed changes"
                 self._note(f"{error.address}: {error.message}; the watch is {action}")
-            await awaited(self._sleep(INITIAL_BACKOFF_S))
+            await maybe_await(self._sleep(INITIAL_BACKOFF_S))
 
     async def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
         """Fetches up to `limit` entries (0 for all) of a paginated list, and merges the pages into one reply.
@@ -359,7 +359,7 @@ class AsyncClient:
             async for reply in replies:
                 if is_first:
                     is_first = False
-                    self._note_if_stale(address, await awaited(call.initial_metadata()))
+                    self._note_if_stale(address, await maybe_await(call.initial_metadata()))
                 yield reply
         except grpc.RpcError as error:
             raise Refused.of(error, method, address) from error
@@ -387,7 +387,7 @@ class AsyncClient:
             retry_for_s += RETRY_FOR_HANDSHAKES * self.handshake_s
         if time.monotonic() + backoff_s > min(first_failure_s + retry_for_s, deadline_s):
             return False
-        await awaited(self._sleep(backoff_s))
+        await maybe_await(self._sleep(backoff_s))
         return True
 
     def _note_if_stale(self, address: str, metadata: Any) -> None:

@@ -13,9 +13,9 @@ from pathlib import Path
 import grpc
 
 from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context
-from souverix.dial.attempts import BY_THIS_CLOCK, DENIED_BY_PROXY, NO_TLS
+from souverix.dial.attempts import DENIED_BY_PROXY, LOCAL_CLOCK_SUFFIX, NO_TLS
 from souverix.dial.dialer import Connection, Dialer, Unreachable
-from souverix.dial.validity import OUR_CERTIFICATE
+from souverix.dial.validity import CLIENT_CERTIFICATE_PREFIX
 
 # A page of 1000 nodes with their inventories is a few MiB.
 MAX_REPLY_BYTES = 32 * 1024 * 1024
@@ -116,9 +116,9 @@ class Connections:
         """
         if any(cause.startswith(DENIED_BY_PROXY) for cause in failure.causes.values()):
             return "check https_proxy and the proxy's access rules, or add the host to no_proxy"
-        if any(cause.startswith(OUR_CERTIFICATE) for cause in failure.causes.values()):
+        if any(cause.startswith(CLIENT_CERTIFICATE_PREFIX) for cause in failure.causes.values()):
             return "if this host's clock is correct, ask an administrator for a new certificate"
-        if any(cause.endswith(BY_THIS_CLOCK) for cause in failure.causes.values()):
+        if any(cause.endswith(LOCAL_CLOCK_SUFFIX) for cause in failure.causes.values()):
             return "if this host's clock is correct, the controller needs a new certificate"
         try:
             async with Dialer(is_blocking=self._is_blocking) as dialer:

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from souverix.dial.attempts import resolve
-from souverix.dial.proxies import split
+from souverix.dial.proxies import split_host_port
 
 #: The configuration directory and proxy file that the packaged systemd units use.
 SETTINGS_DIRECTORY = Path("/etc/souverix")
@@ -103,14 +103,14 @@ def explain_unbindable(address: str) -> str:
 
     The port is not tested, because the service may be using it or be about to bind it.
     """
-    host, _ = split(address)
+    host, _ = split_host_port(address)
     if host in ("::", "0.0.0.0"):  # noqa: S104 gRPC takes either for all addresses that the host has
         return ""
     try:
         targets = resolve(address).result()
     except (OSError, UnicodeError):
         return f"failed to resolve {host}"
-    for ip, _ in map(split, targets):
+    for ip, _ in map(split_host_port, targets):
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET
         with contextlib.suppress(OSError), socket.socket(family) as probe:
             probe.bind((ip, 0))

@@ -20,10 +20,10 @@ from souverix.diagnosis.findings import CheckFailed, CheckOutcome, CheckStep, Fi
 from souverix.dial import attempts
 from souverix.dial.dialer import Dialer, Unreachable, run_blocking
 from souverix.dial.limits import HANDSHAKE_BYTES, transit_s
-from souverix.dial.proxies import ip_of, split
+from souverix.dial.proxies import parse_ip, split_host_port
 from souverix.dial.routes import Route
-from souverix.dial.status import reason_of
-from souverix.dial.validity import why_not_valid
+from souverix.dial.status import get_error_reason
+from souverix.dial.validity import find_validity_problem
 from souverix.formatting import format_duration
 from souverix.trust.authority import BACKDATED
 from souverix.trust.certificates import dns_names_of, identity_of, ip_addresses_of, parse_der
@@ -138,7 +138,7 @@ class RouteTest:
     def _cause(self, error: OSError) -> str:
         if isinstance(error, TimeoutError):
             return f"no response within {self.timeout_s:g} s"
-        return attempts.cause_of(error)
+        return attempts.describe_connect_error(error)
 
     def _shake_hands(self, connection: socket.socket, tls: ClientTls) -> x509.Certificate:
         """Performs a TLS handshake and returns the server certificate. Verifies its chain, but not names or dates."""
@@ -169,9 +169,9 @@ class RouteTest:
             raise CheckFailed(CheckStep.TLS, self._cause(error), cure) from error
 
     def _check_name(self, certificate: x509.Certificate, tls: ClientTls) -> Finding:
-        expected_name = tls.server_name or split(self.route.address)[0]
+        expected_name = tls.server_name or split_host_port(self.route.address)[0]
         names = (*dns_names_of(certificate), *ip_addresses_of(certificate))
-        if str(ip_of(expected_name) or expected_name.lower()) not in names:
+        if str(parse_ip(expected_name) or expected_name.lower()) not in names:
             raise CheckFailed(
                 CheckStep.TLS,
                 f"the certificate of {_describe_subject(certificate)} is valid for {', '.join(names)}, not {expected_name}",
@@ -183,7 +183,7 @@ class RouteTest:
 
     def _check_own_certificate(self, tls: ClientTls) -> None:
         """Checks the client certificate's validity period, because a server would disconnect without explanation."""
-        if problem := why_not_valid(tls.chain_pem or b"", datetime.now(UTC)):
+        if problem := find_validity_problem(tls.chain_pem or b"", datetime.now(UTC)):
             if "expired" in problem:
                 raise CheckFailed(CheckStep.IDENTITY, problem, self.destination.renewal)
             cure = f"{_SET_CLOCK}; if this host's clock is correct, {self.destination.renewal}"
@@ -223,7 +223,7 @@ class RouteTest:
             return CheckFailed(CheckStep.ROLE, "this port serves only enrollment", cure)
         if error.code() is grpc.StatusCode.UNAUTHENTICATED:
             cure = f"unless the error suggests another fix, {destination.renewal}"
-            if reason_of(error) == Reason.UNKNOWN_ISSUER:
+            if get_error_reason(error) == Reason.UNKNOWN_ISSUER:
                 cure = destination.unknown_ca or cure
             return CheckFailed(
                 CheckStep.IDENTITY, f"authentication failed: {error.details()}", cure
@@ -241,7 +241,7 @@ class RouteTest:
                 f"the server does not respond to plaintext connections ({cause})",
                 cure,
             )
-        if attempts.BY_THIS_CLOCK in cause:
+        if attempts.LOCAL_CLOCK_SUFFIX in cause:
             cure = f"{_SET_CLOCK}; if they are correct, replace the CA that issued the server certificate"
             return CheckFailed(CheckStep.CLOCK, cause, cure)
         if tls.chain_pem is None:

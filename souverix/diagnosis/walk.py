@@ -9,7 +9,7 @@ from dataclasses import replace
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.diagnosis.steps import Answer, Destination, RouteTest
 from souverix.dial.attempts import resolve
-from souverix.dial.proxies import ProxyInvalid, proxy_for, split
+from souverix.dial.proxies import ProxyInvalid, proxy_for, split_host_port
 from souverix.dial.routes import MAX_TARGETS, Route, is_usable_hint, routes_to
 
 #: Timeout for each check. Enough for a TLS handshake at 2.4 kbit/s.
@@ -46,7 +46,7 @@ class AddressTest:
             self.tests = sorted(pool.map(RouteTest.run, tests), key=_route_rank, reverse=True)
 
     def _direct_routes(self, address: str, timeout_s: float) -> list[Route]:
-        host = split(address)[0]
+        host = split_host_port(address)[0]
         try:
             targets = resolve(address).result(timeout_s)
         except OSError as error:
@@ -57,7 +57,9 @@ class AddressTest:
             )
             return []
         if targets != [address]:
-            ip_addresses = ", ".join(dict.fromkeys(split(target)[0] for target in targets))
+            ip_addresses = ", ".join(
+                dict.fromkeys(split_host_port(target)[0] for target in targets)
+            )
             self._name = Finding(
                 CheckStep.NAME, CheckOutcome.OK, f"{host} resolves to {ip_addresses}"
             )

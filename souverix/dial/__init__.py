@@ -1,6 +1,6 @@
-"""How every program connects to a controller or a relay: proxies, all addresses of a name, hints to the leader.
+"""Connection setup for all Souverix binaries: HTTP proxies, multi-address host names, and leader hints.
 
-`routes` decides what is dialled and when, without I/O. `proxies` reads the environment. `dialer` resolves names and
-opens the channels, with the limits in `limits`. The package ships with the client, so it imports nothing else of the
-project.
+`routes` decides which address to dial and when, without I/O. `proxies` reads the proxy environment variables. `dialer`
+resolves names and opens gRPC channels, using the timeouts in `limits`. This package ships with the standalone client,
+so it must not import the rest of the project.
 """

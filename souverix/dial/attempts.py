@@ -1,4 +1,4 @@
-"""The I/O of one attempt: resolving a name, opening a gRPC channel, or fetching a listener's certificate."""
+"""I/O for a single connection attempt: resolving a name, opening a gRPC channel, or fetching a server certificate."""
 
 from __future__ import annotations
 
@@ -18,111 +18,118 @@ import grpc
 import grpc.aio
 
 from souverix.dial.limits import CHANNEL_OPTIONS, CONNECT_TIMEOUT_S
-from souverix.dial.proxies import ip_of, join, split
+from souverix.dial.proxies import join_host_port, parse_ip, split_host_port
 from souverix.dial.routes import Route
-from souverix.dial.validity import why_not_valid
+from souverix.dial.validity import find_validity_problem
 
 T = TypeVar("T")
 
 Options = Sequence[tuple[str, Any]]
 
-#: OpenSSL's errors for an answer that is not TLS.
-_NO_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
+#: OpenSSL error reasons that indicate a non-TLS response.
+_NOT_TLS_REASONS = {
+    "WRONG_VERSION_NUMBER",
+    "RECORD_LAYER_FAILURE",
+    "PACKET_LENGTH_TOO_LONG",
+    "HTTP_REQUEST",
+}
 
-#: What is said of a listener that answers, but not with TLS.
-NO_TLS = "it does not use TLS"
+#: Failure cause for a server that responds without TLS.
+NO_TLS = "the server does not use TLS"
 
-#: How a cause begins if a proxy refuses by its own rules, and has not tried the address.
-DENIED_BY_PROXY = ("the proxy refuses with status 403", "the proxy refuses with status 407")
+#: Failure cause prefixes for a proxy that denied the request without trying to reach the target.
+DENIED_BY_PROXY = ("the proxy returned status 403", "the proxy returned status 407")
 
-#: How a cause ends if the listener's certificate is not valid now.
-BY_THIS_CLOCK = "by this host's clock"
+#: Failure cause suffix for a server certificate that has expired or is not yet valid.
+LOCAL_CLOCK_SUFFIX = "according to the local clock"
 
-#: How gRPC reports this.
+#: Matches gRPC's error for a certificate outside its validity period.
 _NOT_VALID = re.compile(r"certificate (has expired|is not yet valid)")
 
-#: How gRPC reports that a listener has closed the connection, as one does that refuses our certificate.
-CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream|_ALERT_")
+#: Matches gRPC's errors for a connection closed by the server, for example because it rejected the client certificate.
+CONNECTION_CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream|_ALERT_")
 
-#: How gRPC and `http.client` report the status with which a proxy refuses.
+#: Matches a proxy's HTTP error status in gRPC and `http.client` errors.
 _PROXY_STATUS = re.compile(r"(?:proxy returned response code|Tunnel connection failed:) (\d{3})")
 
-#: What gRPC puts before the cause of a failed connection: a status and the address, which the caller names itself.
+#: Matches the status and address that gRPC prepends to a connection error. Callers already report the address.
 _GRPC_PREFIX = re.compile(r"^[A-Z_]+: ipv[46]:\S+: (?:Failed to connect to remote host: )?")
 
 
 class Tls(Protocol):
-    """A client's side of TLS."""
+    """Client-side TLS configuration."""
 
     @property
     def server_name(self) -> str | None:
-        """The DNS name that the server must prove. None: the host of the configured address."""
+        """The DNS name required in the server certificate, or None to use the host of the configured address."""
 
     @property
     def chain_pem(self) -> bytes | None:
-        """The client's own certificates. None: it shows none."""
+        """The client certificate chain, or None to connect without a client certificate."""
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Credentials for a new channel."""
+        """Returns the credentials for a new channel."""
 
 
-class Attempt(Protocol):
-    """A handshake that goes on in the background."""
+class ConnectionAttempt(Protocol):
+    """A connection attempt that runs in the background."""
 
     def outcome(self) -> bool | None:
-        """Returns whether it has succeeded, or None while it runs."""
+        """Returns whether the attempt succeeded, or None if it is still in progress."""
 
     async def failure(self) -> str:
-        """Returns why it has failed."""
+        """Returns the reason why the attempt failed."""
 
     async def close(self) -> None:
-        """Gives it up."""
+        """Abandons the attempt."""
 
 
 def resolve(address: str) -> Future[list[str]]:
-    """Begins to look up the IP addresses of HOST:PORT. The result has them with the port, or raises `OSError`."""
-    host, port = split(address)
-    if ip_of(host) is not None:
-        known: Future[list[str]] = Future()
-        known.set_result([address])
-        return known
+    """Starts resolving HOST:PORT. The returned future yields a list of IP:PORT strings, or raises `OSError`."""
+    host, port = split_host_port(address)
+    if parse_ip(host) is not None:
+        resolved: Future[list[str]] = Future()
+        resolved.set_result([address])
+        return resolved
 
     def look_up() -> list[str]:
-        found = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM)
-        return [join(str(each[4][0]), port) for each in found]
+        address_infos = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM)
+        return [join_host_port(str(info[4][0]), port) for info in address_infos]
 
-    return _in_thread(look_up)
+    return _run_in_thread(look_up)
 
 
 class ChannelAttempt:
-    """Connects a gRPC channel, of `grpc` if `is_blocking`, or else of `grpc.aio`."""
+    """Connects a gRPC channel: a blocking channel if `is_blocking` is set, otherwise a `grpc.aio` channel."""
 
     def __init__(self, route: Route, tls: Tls | None, options: Options, is_blocking: bool) -> None:
-        chosen: dict[str, Any] = {**CHANNEL_OPTIONS, **dict(options)}
-        # gRPC must not choose a proxy itself, and never sees its URL, which it would quote in errors.
-        chosen["grpc.enable_http_proxy"] = int(route.proxy is not None)
+        channel_options: dict[str, Any] = {**CHANNEL_OPTIONS, **dict(options)}
+        # Stop gRPC from choosing a proxy itself. Pass credentials as a header, because gRPC quotes proxy URLs in
+        # errors.
+        channel_options["grpc.enable_http_proxy"] = int(route.proxy is not None)
         if route.proxy is not None:
-            chosen["grpc.http_proxy"] = f"http://{route.proxy.address}"
+            channel_options["grpc.http_proxy"] = f"http://{route.proxy.address}"
             if route.proxy.authorization:
                 header = f"Proxy-Authorization:{route.proxy.authorization}"
-                chosen["grpc.http_connect_headers"] = header
+                channel_options["grpc.http_connect_headers"] = header
         api: Any = grpc if is_blocking else grpc.aio
         if tls is None:
-            self.channel = api.insecure_channel(route.target, list(chosen.items()))
+            self.channel = api.insecure_channel(route.target, list(channel_options.items()))
         else:
             name = tls.server_name or route.address.rpartition(":")[0]
-            chosen["grpc.ssl_target_name_override"] = name
-            # The scheme keeps a host such as "unix" from being taken for one.
+            channel_options["grpc.ssl_target_name_override"] = name
+            # The explicit scheme prevents a host named "unix" from being parsed as a scheme.
             self.channel = api.secure_channel(
-                f"dns:///{route.target}", tls.channel_credentials(), list(chosen.items())
+                f"dns:///{route.target}", tls.channel_credentials(), list(channel_options.items())
             )
         self._is_blocking = is_blocking
         self._tls = tls
 
     def outcome(self, connect: bool = True) -> bool | None:
-        """Implements `Attempt.outcome`. Without `connect`, a channel that has lost its connection makes no new one."""
+        """Implements `Attempt.outcome`. If `connect` is false, a disconnected channel does not try to reconnect."""
         if self._is_blocking:
-            # The public `subscribe` starts a thread, which delays `close` by 0.2 s: half the run of a command.
+            # The public `subscribe` API starts a thread that delays `close` by 0.2 s, which would double the run time
+            # of a CLI command.
             state = self.channel._channel.check_connectivity_state(connect)
         else:
             state = self.channel.get_state(connect).value[0]
@@ -131,26 +138,28 @@ class ChannelAttempt:
         return False if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0] else None
 
     async def failure(self) -> str:
-        """Implements `Attempt.failure`. gRPC tells the cause only to a call, which fails without being sent."""
+        """Implements `Attempt.failure`. gRPC exposes the cause only through an RPC, which fails before it is sent."""
         try:
-            await awaited(self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1))
+            await maybe_await(
+                self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1)
+            )
         except grpc.RpcError as error:
-            cause = _explained(str(error.details()).rpartition("last error: ")[2])
-            if self._tls is not None and CLOSED.search(cause):
-                return why_not_valid(self._tls.chain_pem or b"", datetime.now(UTC)) or cause
+            cause = _explain_cause(str(error.details()).rpartition("last error: ")[2])
+            if self._tls is not None and CONNECTION_CLOSED.search(cause):
+                return find_validity_problem(self._tls.chain_pem or b"", datetime.now(UTC)) or cause
             return cause
-        return "the connection failed"
+        return "connection failed"
 
     async def close(self) -> None:
         """Implements `Attempt.close`."""
-        await awaited(self.channel.close())
+        await maybe_await(self.channel.close())
 
 
 class CertificateAttempt:
-    """Fetches a listener's certificate, in DER, by a handshake that verifies nothing and sends nothing."""
+    """Fetches a server's DER certificate with an unverified TLS handshake. No application data is sent."""
 
     def __init__(self, route: Route, timeout_s: float) -> None:
-        self.certificate = _in_thread(lambda: _fetch_certificate(route, timeout_s))
+        self.certificate = _run_in_thread(lambda: _fetch_certificate(route, timeout_s))
 
     def outcome(self) -> bool | None:
         """Implements `Attempt.outcome`."""
@@ -158,29 +167,31 @@ class CertificateAttempt:
 
     async def failure(self) -> str:
         """Implements `Attempt.failure`."""
-        return cause_of(self.certificate.exception())
+        return describe_connect_error(self.certificate.exception())
 
     async def close(self) -> None:
-        """Implements `Attempt.close`. The thread ends by its time limit."""
+        """Implements `Attempt.close`. The thread exits when its timeout expires."""
 
 
-def cause_of(error: BaseException | None) -> str:
-    """Returns, for people, why `connect` or a TLS handshake has failed."""
-    if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
+def describe_connect_error(error: BaseException | None) -> str:
+    """Returns a user-facing explanation of a failed `connect` call or TLS handshake."""
+    if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS_REASONS:
         return NO_TLS
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionResetError):
-        return "it closed the connection; a relay does so while it reaches no controller"
-    return _explained(getattr(error, "strerror", None) or str(error))
+        return (
+            "the server closed the connection (a relay does this when it cannot reach a controller)"
+        )
+    return _explain_cause(getattr(error, "strerror", None) or str(error))
 
 
-async def awaited(value: Any) -> Any:
-    """Returns the value itself, which a blocking call has at once and an asynchronous one later."""
+async def maybe_await(value: Any) -> Any:
+    """Awaits `value` if it is awaitable, so that callers can treat blocking and asynchronous calls alike."""
     return await value if inspect.isawaitable(value) else value
 
 
 async def open_socket(route: Route) -> socket.socket:
-    """Returns a TCP connection over a route, for bytes that others have encrypted. Raises `OSError`."""
-    connecting = _in_thread(lambda: connect(route, CONNECT_TIMEOUT_S))
+    """Opens a raw TCP connection over a route, to forward traffic that is already encrypted. Raises `OSError`."""
+    connecting = _run_in_thread(lambda: connect(route, CONNECT_TIMEOUT_S))
     try:
         return await asyncio.wrap_future(connecting)
     except asyncio.CancelledError:
@@ -194,12 +205,12 @@ def _close_unclaimed(connecting: Future[socket.socket]) -> None:
 
 
 def connect(route: Route, timeout_s: float) -> socket.socket:
-    """Returns a blocking TCP connection over a route. Raises `OSError`."""
+    """Opens a blocking TCP connection over a route. Raises `OSError`."""
     if route.proxy is None:
-        return socket.create_connection(split(route.target), timeout_s)
+        return socket.create_connection(split_host_port(route.target), timeout_s)
     import http.client
 
-    tunnel = http.client.HTTPConnection(*split(route.proxy.address), timeout=timeout_s)
+    tunnel = http.client.HTTPConnection(*split_host_port(route.proxy.address), timeout=timeout_s)
     authorization = route.proxy.authorization
     headers = {"Proxy-Authorization": authorization} if authorization else {}
     tunnel.set_tunnel(route.target, headers={"Host": route.target, **headers})
@@ -211,41 +222,42 @@ def connect(route: Route, timeout_s: float) -> socket.socket:
         traceback.clear_frames(error.__traceback__)
         if not isinstance(error, http.client.HTTPException):
             raise
-        raise OSError("the proxy does not speak HTTP") from error
+        raise OSError("the proxy sent an invalid HTTP response") from error
     return tunnel.sock
 
 
 def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
-    """Raises `OSError`."""
+    """Returns the server's DER certificate without verifying it. Raises `OSError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    with connect(route, timeout_s) as plain, context.wrap_socket(plain) as secured:
-        found = secured.getpeercert(binary_form=True)
-    if found is None:
-        raise OSError("it shows no certificate")
-    return found
+    with connect(route, timeout_s) as tcp_socket, context.wrap_socket(tcp_socket) as tls_socket:
+        certificate = tls_socket.getpeercert(binary_form=True)
+    if certificate is None:
+        raise OSError("the server did not present a certificate")
+    return certificate
 
 
-def _explained(cause: str) -> str:
+def _explain_cause(cause: str) -> str:
     if not_valid := _NOT_VALID.search(cause):
-        return f"its {not_valid[0]} {BY_THIS_CLOCK}"
+        return f"the server {not_valid[0]} {LOCAL_CLOCK_SUFFIX}"
     status = _PROXY_STATUS.search(cause)
     if status is None:
         return _GRPC_PREFIX.sub("", cause)
     advice = {
-        "403": ": it must allow CONNECT to this host and port",
-        "407": ": give USER:PASSWORD@ in https_proxy, or correct them",
-        "502": ": it does not reach this host and port",
+        "403": "; configure the proxy to allow CONNECT to this host and port",
+        "407": "; set valid credentials (USER:PASSWORD@) in https_proxy",
+        "502": "; the proxy cannot reach this host and port",
     }
-    return f"the proxy refuses with status {status[1]}{advice.get(status[1], '')}"
+    return f"the proxy returned status {status[1]}{advice.get(status[1], '')}"
 
 
-def _in_thread(work: Callable[[], T]) -> Future[T]:
-    """Runs work in a thread of its own, which delays neither other work nor the program's end, as a pool would."""
+def _run_in_thread(work: Callable[[], T]) -> Future[T]:
+    """Runs `work` in a dedicated daemon thread. Unlike a thread pool, this cannot delay other work or process exit."""
     future: Future[T] = Future()
-    future.set_running_or_notify_cancel()  # A thread cannot be cancelled, so its future must take the result.
+    # Threads cannot be cancelled, so the future must always accept the result.
+    future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:

@@ -1,8 +1,8 @@
-"""Decides which addresses of a controller's replicas a caller remembers. It is sans-IO.
+"""Decides which advertised replica addresses a client remembers. This module does no I/O.
 
-The replicas know where they listen, but not how each caller reaches them. A caller that has reached a replica at the
-address that it advertises can be expected to reach the others alike. One that came through a relay, a tunnel, NAT or a
-load balancer keeps to that way: its operator has chosen it.
+Replicas know their listen addresses, but not how each client reaches them. A client that reached one replica at its
+advertised address can probably reach the other replicas the same way. A client that connected through a relay, tunnel,
+NAT or load balancer keeps using that path, because its operator chose it.
 """
 
 from __future__ import annotations
@@ -11,16 +11,18 @@ from collections.abc import Sequence
 
 from souverix.dial.routes import Route, is_usable_hint
 
-#: Most replicas of a controller, and so most addresses that are learned. etcd recommends at most seven members.
+#: Maximum number of replicas per controller, and thus of learned addresses. etcd recommends at most seven members.
 MAX_REPLICAS = 16
 
 
 def is_direct(route: Route, known: Sequence[str], advertised: Sequence[str]) -> bool:
-    """Tells whether a route leads to an address that a replica advertises, or did when it became `known`."""
+    """Returns whether a route leads to a currently `advertised` replica address or a previously learned
+    (`known`) one.
+    """
     return route.address in (*advertised, *known) or route.target in advertised
 
 
-def learn(
+def learn_addresses(
     configured: Sequence[str],
     known: Sequence[str],
     advertised: Sequence[str],
@@ -29,17 +31,25 @@ def learn(
     direct: bool,
     uses_tls: bool,
 ) -> list[str]:
-    """Returns the addresses to remember in place of `known`, after the controller at `route` has named `advertised`.
+    """Returns the new list of learned addresses, which are dialled in addition to the configured addresses.
 
-    They are dialled beside the `configured` ones. The address of the route is never forgotten, since it works.
+    Args:
+        configured: Addresses from the configuration file.
+        known: Previously learned addresses.
+        advertised: Replica addresses that the controller just sent.
+        route: The route of the current connection. Its address works, so it is never dropped.
+        direct: The result of `is_direct`. If false, no new addresses are learned.
+        uses_tls: Whether connections use TLS. Without TLS, only loopback addresses are learned.
     """
     usable = [
-        each
-        for each in advertised[:MAX_REPLICAS]
-        if (direct or each in known)
-        and each not in configured
-        and is_usable_hint(each, route, uses_tls)
-        # A name leads there already.
-        and not (each == route.target != route.address)
+        address
+        for address in advertised[:MAX_REPLICAS]
+        if (direct or address in known)
+        and address not in configured
+        and is_usable_hint(address, route, uses_tls)
+        # Skip an IP address that the route's host name already resolves to.
+        and not (address == route.target != route.address)
     ]
-    return list(dict.fromkeys([*usable, *(each for each in known if each == route.address)]))
+    return list(
+        dict.fromkeys([*usable, *(address for address in known if address == route.address)])
+    )

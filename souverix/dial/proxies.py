@@ -1,4 +1,4 @@
-"""Which HTTP proxy the environment names for an address. The variables are those that gRPC and curl read."""
+"""Selects the HTTP proxy for an address, using the same environment variables as gRPC and curl."""
 
 from __future__ import annotations
 
@@ -9,42 +9,42 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-#: The first of these that is set names the proxy.
+#: Variables that specify the proxy, in order of precedence.
 PROXY_VARIABLES = ("grpc_proxy", "https_proxy", "HTTPS_PROXY", "http_proxy")
 
-#: The first of these that is set lists the hosts that are never dialled through the proxy.
+#: Variables that list the hosts that bypass the proxy, in order of precedence.
 EXEMPTION_VARIABLES = ("no_grpc_proxy", "no_proxy", "NO_PROXY")
 
-#: Always exempt: for a proxy, they would mean its own machine.
-_THIS_MACHINE = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")  # noqa: S104 nothing listens here
+#: These hosts always bypass the proxy, which would interpret them as its own host.
+_LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")  # noqa: S104 nothing listens here
 
 
 class ProxyInvalid(ValueError):
-    """A variable names no proxy that can be used. The message does not quote it: it may contain a password."""
+    """A proxy variable is malformed. The message omits the value, which may contain a password."""
 
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """An HTTP proxy that takes CONNECT (RFC 9110, 9.3.6). `address` is HOST:PORT."""
+    """An HTTP proxy that supports CONNECT (RFC 9110, 9.3.6). `address` is HOST:PORT."""
 
     address: str
-    #: The value of the header Proxy-Authorization, or empty.
+    #: The Proxy-Authorization header value, or an empty string.
     authorization: str = field(default="", repr=False)
 
 
-def split(address: str) -> tuple[str, int]:
-    """Returns the host, without brackets, and the port of HOST:PORT. Raises `ValueError`."""
+def split_host_port(address: str) -> tuple[str, int]:
+    """Splits HOST:PORT and strips the brackets from an IPv6 host. Raises `ValueError`."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
-def join(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """Returns HOST:PORT, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Returns the IP address that a host is, or None for a name."""
+def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Parses `host` as an IP address. Returns None if it is a host name."""
     try:
         return ipaddress.ip_address(host)
     except ValueError:
@@ -56,8 +56,8 @@ def proxy_for(address: str, environment: Mapping[str, str]) -> Proxy | None:
     variable = next((name for name in PROXY_VARIABLES if environment.get(name)), None)
     if variable is None:
         return None
-    listed = next(filter(None, map(environment.get, EXEMPTION_VARIABLES)), "")
-    exemptions = (*_THIS_MACHINE, *listed.lower().replace(",", " ").split())
+    no_proxy = next(filter(None, map(environment.get, EXEMPTION_VARIABLES)), "")
+    exemptions = (*_LOCAL_HOSTS, *no_proxy.lower().replace(",", " ").split())
     if any(_is_exempt(address.lower(), exemption) for exemption in exemptions):
         return None
     text = environment[variable].strip()
@@ -66,43 +66,48 @@ def proxy_for(address: str, environment: Mapping[str, str]) -> Proxy | None:
         host, port = url.hostname, url.port or 80
     except ValueError:
         host = None
-    # A "/" or "#" in a password that is not percent-encoded would make the user's name the host.
+    # An unescaped "/" or "#" in the password would cause the user name to be parsed as the host.
     if not host or url.scheme != "http" or "@" in url.path + url.query + url.fragment:
         raise ProxyInvalid(
-            f"{variable} is ignored: it is not of the form http://[USER:PASSWORD@]HOST:PORT"
+            f"ignoring {variable}: expected the format http://[USER:PASSWORD@]HOST:PORT"
         )
     if url.username is None:
-        return Proxy(join(host, port))
+        return Proxy(join_host_port(host, port))
     credentials = f"{unquote(url.username)}:{unquote(url.password or '')}"
-    return Proxy(join(host, port), f"Basic {base64.b64encode(credentials.encode()).decode()}")
+    return Proxy(
+        join_host_port(host, port), f"Basic {base64.b64encode(credentials.encode()).decode()}"
+    )
 
 
 def httpx_options(url: str, environment: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the options of an httpx client for a URL.
+    """Returns the proxy options for an httpx client that requests `url`.
 
-    httpx makes no client at all if any variable names a SOCKS proxy. Such a variable is ignored, as for links.
+    httpx fails to create a client if any variable specifies a SOCKS proxy. Such variables are ignored, as they are for
+    gRPC connections.
     """
-    usable = {
+    without_socks = {
         name: value for name, value in environment.items() if not value.lower().startswith("socks")
     }
-    if not any(name.lower().endswith("_proxy") for name in environment.keys() - usable.keys()):
+    if not any(
+        name.lower().endswith("_proxy") for name in environment.keys() - without_socks.keys()
+    ):
         return {}
     parts = urlsplit(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)
     try:
-        proxy = proxy_for(join(parts.hostname or "", port), usable)
+        proxy = proxy_for(join_host_port(parts.hostname or "", port), without_socks)
     except ProxyInvalid:
         proxy = None
-    named = next(filter(None, map(usable.get, PROXY_VARIABLES)), "").strip()
-    return {"trust_env": False, "proxy": proxy and f"http://{named.rpartition('://')[2]}"}
+    proxy_url = next(filter(None, map(without_socks.get, PROXY_VARIABLES)), "").strip()
+    return {"trust_env": False, "proxy": proxy and f"http://{proxy_url.rpartition('://')[2]}"}
 
 
 def _is_exempt(address: str, exemption: str) -> bool:
-    """An exemption is "*", a name with the names below it, an IP address, a network, or HOST:PORT."""
-    host, _ = split(address)
+    """Matches a no_proxy entry: "*", a domain including its subdomains, an IP address, a CIDR range, or HOST:PORT."""
+    host, _ = split_host_port(address)
     if exemption in ("*", address):
         return True
-    ip = ip_of(host)
+    ip = parse_ip(host)
     if ip is None:
         return f".{host.rstrip('.')}".endswith(f".{exemption.lstrip('*.')}")
     try:

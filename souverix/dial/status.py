@@ -1,4 +1,4 @@
-"""Reads the details of a failed call."""
+"""Extracts the error details from a failed RPC."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
 #: The trailing metadata key that holds a `google.rpc.Status`.
-DETAILS = "grpc-status-details-bin"
+STATUS_DETAILS_KEY = "grpc-status-details-bin"
 
 
-def reason_of(error: grpc.RpcError) -> str:
-    """Returns the `ErrorInfo.reason` with which a controller ended a call, or an empty string if it gave none."""
-    return str(error_info_of(error).reason)
+def get_error_reason(error: grpc.RpcError) -> str:
+    """Returns the `ErrorInfo.reason` of a failed RPC, or an empty string if there is none."""
+    return str(get_error_info(error).reason)
 
 
-def error_info_of(error: grpc.RpcError) -> error_details_pb2.ErrorInfo:
-    """Returns the `ErrorInfo` with which a controller ended a call, or an empty one if it gave none."""
+def get_error_info(error: grpc.RpcError) -> error_details_pb2.ErrorInfo:
+    """Returns the `ErrorInfo` of a failed RPC, or an empty message if there is none."""
     metadata: Any = error.trailing_metadata() or ()
-    details = dict(metadata).get(DETAILS, b"")
+    details = dict(metadata).get(STATUS_DETAILS_KEY, b"")
     info = error_details_pb2.ErrorInfo()
     with contextlib.suppress(DecodeError):
-        for each in status_pb2.Status.FromString(details).details:
-            each.Unpack(info)
+        for detail in status_pb2.Status.FromString(details).details:
+            detail.Unpack(info)
     return info

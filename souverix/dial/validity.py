@@ -1,6 +1,7 @@
-"""Explains a refusal that TLS does not explain: a server closes the connection if our certificate is not valid now.
+"""Detects an expired or not yet valid client certificate, which servers reject by simply closing the connection.
 
-The client ships without a library for X.509, so the times are found by their encoding. They serve messages only.
+The standalone client has no X.509 library, so the validity period is located by matching its DER encoding. The result
+is used only in error messages.
 """
 
 from __future__ import annotations
@@ -14,24 +15,24 @@ _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]+)-----END CERTIFIC
 #: A sequence of two times in DER, each a UTCTime or a GeneralizedTime (RFC 5280, 4.1.2.5).
 _VALIDITY = re.compile(rb"\x30[\x1e\x20\x22]" + 2 * rb"(?:\x17\x0d|\x18\x0f)(\d{12}|\d{14})Z")
 
-#: How the cause of a failed attempt begins if our own certificate is to blame.
-OUR_CERTIFICATE = "our certificate"
+#: Failure cause prefix for problems with the client certificate.
+CLIENT_CERTIFICATE_PREFIX = "the client certificate"
 
 
-def why_not_valid(chain_pem: bytes, now: datetime) -> str:
-    """Returns why our certificate, or an authority in its chain, is not valid at a time. Empty: all are valid."""
+def find_validity_problem(chain_pem: bytes, now: datetime) -> str:
+    """Explains why the client certificate or one of its CAs is invalid at `now`. Returns "" if all are valid."""
     for depth, encoded in enumerate(_CERTIFICATE.findall(chain_pem)):
         if (times := _VALIDITY.search(base64.b64decode(encoded))) is None:
             continue
-        begins, ends = map(_parse, times.groups())
-        subject = f"{OUR_CERTIFICATE}'s authority" if depth else OUR_CERTIFICATE
-        if now > ends:
-            return f"{subject} expired at {ends:%Y-%m-%dT%H:%M:%SZ}"
-        if now < begins:
-            return f"{subject} is valid only from {begins:%Y-%m-%dT%H:%M:%SZ}; is a clock wrong?"
+        not_before, not_after = map(_parse_der_time, times.groups())
+        subject = f"{CLIENT_CERTIFICATE_PREFIX}'s CA" if depth else CLIENT_CERTIFICATE_PREFIX
+        if now > not_after:
+            return f"{subject} expired at {not_after:%Y-%m-%dT%H:%M:%SZ}"
+        if now < not_before:
+            return f"{subject} is not valid until {not_before:%Y-%m-%dT%H:%M:%SZ}; check the system clocks"
     return ""
 
 
-def _parse(digits: bytes) -> datetime:
+def _parse_der_time(digits: bytes) -> datetime:
     century = "" if len(digits) == 14 else "19" if digits >= b"50" else "20"
     return datetime.strptime(century + digits.decode(), "%Y%m%d%H%M%S").replace(tzinfo=UTC)

@@ -21,7 +21,7 @@ from souverix.fleetsim.faulty_calls import FleetCounters, with_faults
 from souverix.fleetsim.host import SyntheticHost
 from souverix.fleetsim.operator import USER, follow_versions, register
 from souverix.node.agent import Agent
-from souverix.node.clock import Clock, first_set
+from souverix.node.clock import Clock, wait_for_any
 from souverix.node.errors import SettingsInvalid, StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import Dialler
@@ -121,7 +121,7 @@ class SimulatedNode:
             return False
         self._upgrading = True
         try:
-            await first_set(stop, timeout_s=self.faults.upgrade_after_s)
+            await wait_for_any(stop, timeout_s=self.faults.upgrade_after_s)
             self.version = version
             self.agent.report()
         finally:
@@ -274,7 +274,7 @@ class Fleet:
     async def _print_progress(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             previous_heartbeats, since_s = self._tally.heartbeats, self._now_s()
-            await first_set(stop, timeout_s=PROGRESS_S)
+            await wait_for_any(stop, timeout_s=PROGRESS_S)
             elapsed_s = max(self._now_s() - since_s, 1e-3)
             self._settings.echo(
                 self._progress((self._tally.heartbeats - previous_heartbeats) / elapsed_s)
@@ -315,7 +315,7 @@ def relay_names(nodes: Sequence[str], relays: int) -> list[str]:
 
 
 async def _start_later(agent: Agent, stop: asyncio.Event, delay_s: float) -> None:
-    await first_set(stop, timeout_s=delay_s)
+    await wait_for_any(stop, timeout_s=delay_s)
     if not stop.is_set():
         await agent.run(stop)
 

@@ -8,7 +8,7 @@ import time
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.node.clock import duration
-from souverix.node.host.measurements import Register, text_part
+from souverix.node.host.measurements import Register, measure_text
 from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
 from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
@@ -95,7 +95,7 @@ class SyntheticHost:
         image = f"image {self._package_set}"
         return [
             *(
-                Register(name, (text_part(name, f"{image} {name}"),))
+                Register(name, (measure_text(name, f"{image} {name}"),))
                 for name in (
                     "agent.program",
                     "agent.runtime",
@@ -104,8 +104,8 @@ class SyntheticHost:
                     "os.release",
                 )
             ),
-            Register("boot.id", (text_part("boot_id", f"{self._node} {self._boot_s}"),)),
-            Register("firmware", (text_part("bios_version", self._model[1]),)),
+            Register("boot.id", (measure_text("boot_id", f"{self._node} {self._boot_s}"),)),
+            Register("firmware", (measure_text("bios_version", self._model[1]),)),
         ]
 
     def runtime(self) -> node_pb2.RuntimeState:

@@ -15,7 +15,7 @@ if "GRPC_VERBOSITY" not in os.environ:
 
 from souverix.fleetsim.faults import SCENARIOS
 from souverix.fleetsim.fleet import FleetSettings, node_names, run_fleet
-from souverix.node.errors import SettingsInvalid, with_exit_code
+from souverix.node.errors import SettingsInvalid, run_or_exit
 from souverix.node.logs import set_up_logs
 from souverix.node.main import named_values, node_options
 from souverix.node.settings import checked, load_settings
@@ -167,7 +167,7 @@ def main(
         )
         asyncio.run(run_fleet(fleet))
 
-    with_exit_code(start, "souverix-fleetsim")
+    run_or_exit(start, "souverix-fleetsim")
 
 
 if __name__ == "__main__":

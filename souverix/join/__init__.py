@@ -1,1 +1,1 @@
-"""What all programs need to join a federation: the token, the enrollment listener, and the start of a service."""
+"""Shared code for joining a federation: join tokens, the enrollment client, and starting the systemd service."""

@@ -1,4 +1,4 @@
-"""The exchange by which a controller becomes a child: over the network, or as two files that somebody carries."""
+"""The protocol for joining a controller to its parent, over the network or with a request file and a response file."""
 
 from __future__ import annotations
 
@@ -12,77 +12,84 @@ from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRefused
-from souverix.join.listener import VerifiedController, answer_of, ask_issuer
+from souverix.join.listener import VerifiedController, call_join_method, call_token_issuer
 from souverix.join.token import MAX_FILE_CHARACTERS, Token, find_token
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import TlsKey
 from souverix.v1 import enrollment_pb2
 
-#: What a file of `souverix-controller join --request-out` has.
-Request = join_pb2.JoinControllerRequest | join_pb2.JoinReplicaRequest
+#: The request in a file written by `souverix-controller join --request-out`.
+JoinRequest = join_pb2.JoinControllerRequest | join_pb2.JoinReplicaRequest
 
-#: What the signed bytes begin with, so that the signature counts for nothing else.
-CONTEXT = b"souverix child grant v1\0"
+#: Domain separation prefix, which prevents the signature from being valid for any other purpose.
+SIGNATURE_CONTEXT = b"souverix child grant v1\0"
 
-#: Longest answer that is read. The enrollment listener sends no more.
-MAX_ANSWER_BYTES = 64 * 1024
+#: Maximum response size. The enrollment listener never sends more.
+MAX_RESPONSE_BYTES = 64 * 1024
 
 _ALGORITHM = ec.ECDSA(hashes.SHA256())
 
 
-def signed(grant: join_pb2.ChildGrant, key: TlsKey) -> join_pb2.JoinControllerResponse:
-    """Returns the answer to a child, signed with the key of the parent's authority."""
+def sign_grant(grant: join_pb2.ChildGrant, key: TlsKey) -> join_pb2.JoinControllerResponse:
+    """Returns the join response for a child controller, signed with the parent's CA key."""
     encoded = grant.SerializeToString()
     return join_pb2.JoinControllerResponse(
-        grant=encoded, signature=key.sign(CONTEXT + encoded, _ALGORITHM)
+        grant=encoded, signature=key.sign(SIGNATURE_CONTEXT + encoded, _ALGORITHM)
     )
 
 
-def grant_in(answer: bytes) -> join_pb2.ChildGrant:
-    """Returns the grant of an encoded answer, if its second certificate has signed it. Raises `JoinRefused`.
+def parse_grant(response: bytes) -> join_pb2.ChildGrant:
+    """Parses a join response and returns its grant. Raises `JoinRefused`.
 
-    The caller must verify the certificates.
+    Checks that the grant is signed by its second certificate, the parent's CA. The caller must verify the certificate
+    chain.
     """
     try:
-        reply = join_pb2.JoinControllerResponse.FromString(answer)
+        reply = join_pb2.JoinControllerResponse.FromString(response)
         grant = join_pb2.ChildGrant.FromString(reply.grant)
         key = parse_der(grant.certificates[1]).public_key()
         if isinstance(key, ec.EllipticCurvePublicKey):
-            key.verify(reply.signature, CONTEXT + reply.grant, _ALGORITHM)
+            key.verify(reply.signature, SIGNATURE_CONTEXT + reply.grant, _ALGORITHM)
             return grant
     except (DecodeError, IndexError, TrustError, InvalidSignature):
         pass
-    raise JoinRefused("the answer is damaged, or not signed by the parent's authority")
+    raise JoinRefused("the join response is corrupt or was not signed by the parent's CA")
 
 
-async def ask_parent(token: Token, request: join_pb2.JoinControllerRequest, wait_s: float) -> bytes:
-    """Returns the encoded answer of the parent. Raises `JoinRefused`, `JoinUnavailable`."""
+async def request_child_grant(
+    token: Token, request: join_pb2.JoinControllerRequest, wait_s: float
+) -> bytes:
+    """Sends a join request to the parent and returns the serialized response. Raises `JoinRefused`,
+    `JoinUnavailable`.
+    """
 
-    async def ask(verified: VerifiedController, stub: Any) -> bytes:
-        reply = await answer_of(verified.route, stub.JoinController, request)
+    async def send_request(verified: VerifiedController, stub: Any) -> bytes:
+        reply = await call_join_method(verified.route, stub.JoinController, request)
         return bytes(reply.SerializeToString())
 
-    return await ask_issuer(token, ask, wait_s)
+    return await call_token_issuer(token, send_request, wait_s)
 
 
-def request_text(token: Token, request: Request) -> str:
-    """Returns the content of a request's file. It has the token, and so is secret."""
+def format_request_file(token: Token, request: JoinRequest) -> str:
+    """Returns the content of a join request file. The content includes the token and must be kept secret."""
     return f"{token.text}\n{base64.b64encode(request.SerializeToString()).decode()}\n"
 
 
-def read_request(file: IO[str]) -> tuple[Token, Request]:
-    """Reads what `request_text` has returned. Raises `JoinRefused`."""
-    first, _, second = file.read(2 * MAX_FILE_CHARACTERS).partition("\n")
+def read_request(file: IO[str]) -> tuple[Token, JoinRequest]:
+    """Parses a join request file created with `format_request_file`. Raises `JoinRefused`."""
+    token_line, _, request_line = file.read(2 * MAX_FILE_CHARACTERS).partition("\n")
     try:
-        if (token := find_token(first)) is not None:
+        if (token := find_token(token_line)) is not None:
             is_replica = token.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA
             request = (
                 join_pb2.JoinReplicaRequest() if is_replica else join_pb2.JoinControllerRequest()
             )
-            request.ParseFromString(base64.b64decode(second))
+            request.ParseFromString(base64.b64decode(request_line))
             if request.token == token.secret:
                 return token, request
     except (ValueError, DecodeError):
         pass
-    raise JoinRefused("the file is no request that `souverix-controller join --request-out` wrote")
+    raise JoinRefused(
+        "invalid join request file; create one with `souverix-controller join --request-out`"
+    )

@@ -1,11 +1,11 @@
-"""Why a join does not succeed. Each message is shown to a person unchanged."""
+"""Join errors. Their messages are shown to the user verbatim."""
 
 from __future__ import annotations
 
 
 class JoinRefused(Exception):
-    """The controller refuses, or cannot be trusted. A person must act; the text says how."""
+    """The controller rejected the join or is not trusted. Retrying will not help; the message describes the fix."""
 
 
 class JoinUnavailable(Exception):
-    """No controller that could decide answers at an address now."""
+    """No controller is currently available to handle the join."""

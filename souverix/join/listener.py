@@ -1,7 +1,7 @@
-"""Calls the enrollment listener of a controller, for a caller without a valid certificate.
+"""Client for a controller's enrollment listener, used by callers that have no valid certificate.
 
-A token must never go to a server that has not proved to be the controller of the token's domain, under a root that the
-installer named.
+A token is sent only after the server has proved that it is the controller of the token's domain, with a certificate
+that chains to a root CA pinned by the operator.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from cryptography import x509
 from google.protobuf.message import Message
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
-from souverix.dial.attempts import CLOSED
+from souverix.dial.attempts import CONNECTION_CLOSED
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.dial.routes import MAX_TARGETS, Route
-from souverix.dial.status import error_info_of
+from souverix.dial.status import get_error_info
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.token import Token
 from souverix.trust.certificates import (
@@ -44,15 +44,17 @@ from souverix.trust.succession import MAX_SUCCESSIONS, Succession, successors
 from souverix.v1.trust_pb2 import TrustBundle
 
 RETRY_S = 2.0
-"""Pause, in seconds, between two rounds through the addresses if none answers."""
+"""Seconds to wait before retrying when no address responds."""
 
-SILENCE_NOTE_S = 5.0
-"""After so many seconds without an answer, the person who waits is told."""
+SLOW_RESPONSE_NOTICE_S = 5.0
+"""Seconds without a response after which a progress message is printed."""
 
-_WRONG_PORT = "it is no listener for enrollment: give the controller's listen.enrollment_address"
+_WRONG_PORT = (
+    "this address is not an enrollment listener; use the controller's listen.enrollment_address"
+)
 
 CALL_TIMEOUT_S = 120.0
-"""Time limit for one call: a commit at the controller, over a slow link."""
+"""RPC timeout, long enough for a controller commit over a slow link."""
 
 OPTIONS = (
     ("grpc.max_receive_message_length", 256 * 1024),
@@ -71,76 +73,90 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Pinned:
-    """The roots that the installer trusts: the certificates themselves, or the fingerprint of one."""
+class PinnedRoots:
+    """The root CAs that the operator trusts, given as certificates or as a single fingerprint."""
 
     roots: tuple[x509.Certificate, ...] = ()
     fingerprint: str = ""
-    #: The domains from the root's down to the controller's. Empty: they are not known.
+    #: The domain path from the root domain to the controller's domain. Empty if unknown.
     path: tuple[str, ...] = ()
-    #: Since when the caller has a certificate of that path. It then follows the moves that its authority has signed.
+    #: When the caller obtained its certificate for `path`. If set, later domain moves signed by its CA are followed.
     since: datetime | None = None
 
     @classmethod
-    def by(cls, token: Token) -> Pinned:
-        """What a token says of its controller."""
+    def by(cls, token: Token) -> PinnedRoots:
+        """Returns the root fingerprint and domain path pinned by a token."""
         return cls(fingerprint=token.details.root_sha256.hex(), path=tuple(token.details.path))
 
     def of(
         self, offered: Sequence[x509.Certificate], successions: Sequence[Succession] = ()
     ) -> tuple[x509.Certificate, ...]:
-        """The trusted roots among those that the server sent, also those that have followed a pinned one.
+        """Returns the offered root CAs that are pinned or are successors of a pinned root.
 
         Raises JoinRefused, CertificateRefused.
         """
         if self.roots and not successions:
             return self.roots
-        known = (*offered, *(parse_der(each.previous) for each in successions[-MAX_SUCCESSIONS:]))
-        pinned = self.roots or [root for root in known if fingerprint(root) == self.fingerprint]
-        reached = successors(pinned, successions)
-        found = tuple(root for root in offered if root in reached) or self.roots
-        if not found:
+        known_roots = (
+            *offered,
+            *(parse_der(succession.previous) for succession in successions[-MAX_SUCCESSIONS:]),
+        )
+        pinned = self.roots or [
+            root for root in known_roots if fingerprint(root) == self.fingerprint
+        ]
+        successor_roots = successors(pinned, successions)
+        trusted_roots = tuple(root for root in offered if root in successor_roots) or self.roots
+        if not trusted_roots:
             presented = ", ".join(fingerprint(root) for root in offered) or "none"
             raise JoinRefused(
-                f"no root there has the fingerprint {self.fingerprint} (they are: {presented}); this is another "
-                "federation, or somebody in between. Nothing was sent; ask whoever made the token"
+                f"the server has no root CA with fingerprint {self.fingerprint} (found: {presented}). "
+                "It belongs to another federation, or the connection is being intercepted. No "
+                "credentials were sent; contact the token's issuer"
             )
-        return found
+        return trusted_roots
 
 
 @dataclass(frozen=True, slots=True)
 class VerifiedController:
-    """A controller that has proved its identity."""
+    """A controller whose identity has been verified."""
 
     tls: ClientTls
     roots: tuple[x509.Certificate, ...]
-    #: The domains from the root's down to the controller's.
+    #: The domain path from the root domain to the controller's domain.
     path: tuple[str, ...]
-    #: How it is reached.
+    #: The route over which the controller was reached.
     route: Route
-    #: What the holders of its domain's certificates should trust and present.
+    #: The root CAs to trust and the intermediate CAs to present in the controller's domain.
     bundle: TrustBundle
 
 
 @dataclass(frozen=True, slots=True)
-class Issued:
-    """A certificate that matches the key, and the roots that it depends on."""
+class IssuedChain:
+    """An issued certificate chain that matches the private key, and its root CAs."""
 
     certificates: tuple[x509.Certificate, ...]
     roots: tuple[x509.Certificate, ...]
 
 
-async def ask_controller(
+async def call_controller(
     addresses: Sequence[str],
     domain: str | None,
-    pinned: Pinned,
-    question: Callable[[VerifiedController, Any], Awaitable[T]],
+    pinned: PinnedRoots,
+    call: Callable[[VerifiedController, Any], Awaitable[T]],
     now: Callable[[], datetime] = lambda: datetime.now(UTC),
 ) -> T:
-    """Asks the listeners at the addresses until one answers. `question` gets each that has proved to be the domain's
-    controller, and the stub of its JoinService. Without `domain`, that of any domain will do.
+    """Tries each enrollment listener until a verified controller responds, and returns the result of `call`.
 
-    Raises JoinRefused, JoinUnavailable.
+    Args:
+        addresses: Enrollment listeners, as HOST:PORT.
+        domain: The domain that the controller must serve, or None to accept any domain.
+        pinned: The trusted root CAs and the expected domain path.
+        call: Called with the verified controller and its JoinService stub.
+        now: Returns the time at which certificates must be valid.
+
+    Raises:
+        JoinRefused: If the controller rejects the request or no server is trusted.
+        JoinUnavailable: If no controller is available.
     """
     async with Dialer(OPTIONS) as dialer:
         failure: JoinRefused | JoinUnavailable | None = None
@@ -151,41 +167,46 @@ async def ask_controller(
                 raise failure or JoinUnavailable(str(error)) from error
             verified = None
             try:
-                verified = await _verify(route, presented, domain, pinned, now())
-                async with _stub(route, verified.tls) as stub:
-                    return await question(verified, stub)
+                verified = await _verify_controller(route, presented, domain, pinned, now())
+                async with _open_stub(route, verified.tls) as stub:
+                    return await call(verified, stub)
             except (JoinRefused, JoinUnavailable) as error:
-                # Only the controller's own refusal is final. A stranger at one address must not hide the others.
+                # Only a rejection by the verified controller is final. An untrusted server at one address must not
+                # prevent trying the other addresses.
                 is_final = verified is not None and isinstance(error, JoinRefused)
                 if is_final or not dialer.refused(route):
                     raise
                 failure = error
 
 
-async def ask_issuer(
-    token: Token, question: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float
+async def call_token_issuer(
+    token: Token, call: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float
 ) -> T:
-    """Like `ask_controller`, for the controller that has made a token. Tries again for `wait_s`."""
-    addresses, pinned = token.details.enrollment_addresses, Pinned.by(token)
-    return await first_answer(
-        time.monotonic() + wait_s, lambda: ask_controller(addresses, token.domain, pinned, question)
+    """Like `call_controller`, but calls the controller that issued `token` and retries for `wait_s` seconds."""
+    addresses, pinned = token.details.enrollment_addresses, PinnedRoots.by(token)
+    return await retry_until_available(
+        time.monotonic() + wait_s, lambda: call_controller(addresses, token.domain, pinned, call)
     )
 
 
-async def _verify(
-    route: Route, certificate: bytes, domain: str | None, pinned: Pinned, now: datetime
+async def _verify_controller(
+    route: Route, certificate: bytes, domain: str | None, pinned: PinnedRoots, now: datetime
 ) -> VerifiedController:
-    """Checks that a server is a domain's controller. Sends no secrets. Raises JoinRefused, JoinUnavailable."""
+    """Verifies that a server is the domain's controller, without sending secrets. Raises JoinRefused,
+    JoinUnavailable.
+    """
     try:
         presented = parse_der(certificate)
-        # Accept only this certificate first, because gRPC knows no root yet. Its chain is fetched and verified below.
-        only = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
-        async with _stub(route, only) as stub:
-            reply = await answer_of(route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
+        # No root CA is available yet, so trust only the presented certificate. Its chain is fetched and verified next.
+        leaf_tls = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
+        async with _open_stub(route, leaf_tls) as stub:
+            reply = await call_join_method(
+                route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest()
+            )
         roots = pinned.of([parse_der(root) for root in reply.roots], reply.successions)
         chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
     except TrustError as error:
-        raise JoinRefused(f"{route} is not trusted: {error}") from error
+        raise JoinRefused(f"failed to verify the certificate of {route}: {error}") from error
     peer, path = chain.identity, pinned.path
     if pinned.since is not None and chain.path != path:
         path = path_after(path, reply.moves, (*pinned.roots, *roots), pinned.since)
@@ -194,12 +215,14 @@ async def _verify(
         domain = peer.domain
     if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
         raise JoinRefused(
-            f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
+            f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; no "
+            "credentials were sent"
         )
-    # Any authority can name a domain below it like the token's.
+    # Compare the full path, because any CA can create a child domain with the same name as the token's domain.
     if path and chain.path != path:
         raise JoinRefused(
-            f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(path)}; nothing was sent"
+            f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(path)}; no "
+            "credentials were sent"
         )
     name = dns_name_of(chain.path, peer.trust_domain)
     bundle = TrustBundle(
@@ -217,10 +240,16 @@ def check_issued(
     kinds: Sequence[Kind],
     path: tuple[str, ...],
     name: str | None,
-) -> Issued:
-    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoinRefused.
+) -> IssuedChain:
+    """Verifies that an issued certificate matches the request, and returns it. Raises JoinRefused.
 
-    `name` is None if the controller chooses it.
+    Args:
+        issued: The controller's response.
+        roots: The trusted root CAs.
+        key: The private key that the certificate must match.
+        kinds: The acceptable identity kinds.
+        path: The expected domain path.
+        name: The expected identity name, or None if the controller chooses it.
     """
     try:
         certificates = tuple(parse_der(c) for c in issued.certificates)
@@ -235,42 +264,46 @@ def check_issued(
         or chain.leaf.public_key() != key.public_key()
     ):
         raise JoinRefused(f"the issued certificate is for {identity}, not the requested identity")
-    return Issued(certificates, roots)
+    return IssuedChain(certificates, roots)
 
 
 @asynccontextmanager
-async def _stub(route: Route, tls: ClientTls) -> Any:
-    """Raises JoinUnavailable."""
+async def _open_stub(route: Route, tls: ClientTls) -> Any:
+    """Connects over a route and yields a JoinService stub. Raises JoinUnavailable."""
     try:
         connection = await Dialer(OPTIONS).reopen(route, tls)
     except Unreachable as error:
-        # It has just shown its certificate, so it closes the connection because we show none.
-        advice = f"; if it stays so, it requires a certificate, and {_WRONG_PORT}"
-        raise JoinUnavailable(f"{error}{advice if CLOSED.search(str(error)) else ''}") from error
+        # The server just completed a TLS handshake, so a closed connection suggests that it requires mTLS.
+        advice = (
+            f"; if the error persists, the server requires a client certificate, so {_WRONG_PORT}"
+        )
+        raise JoinUnavailable(
+            f"{error}{advice if CONNECTION_CLOSED.search(str(error)) else ''}"
+        ) from error
     async with connection:
         yield join_pb2_grpc.JoinServiceStub(connection.channel)
 
 
-async def answer_of(route: Route, method: Any, request: Message) -> Any:
-    """The answer to a call. Raises JoinRefused, JoinUnavailable."""
+async def call_join_method(route: Route, method: Any, request: Message) -> Any:
+    """Calls a JoinService method and returns the response. Raises JoinRefused, JoinUnavailable."""
     try:
         return await method(request, timeout=CALL_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
-        is_first = isinstance(request, join_pb2.GetTrustAnchorsRequest)
-        raise failure_of(route, error, f"; {_WRONG_PORT}" if is_first else "") from error
+        is_first_call = isinstance(request, join_pb2.GetTrustAnchorsRequest)
+        raise to_join_error(route, error, f"; {_WRONG_PORT}" if is_first_call else "") from error
 
 
-def failure_of(
+def to_join_error(
     route: Route, error: grpc.aio.AioRpcError, advice: str = ""
 ) -> JoinRefused | JoinUnavailable:
-    """What a failed call means for its caller. `advice` is added to a refusal."""
-    text = f"{route}: {refusal_text(error)}"
+    """Converts an RPC error to a join error. `advice` is appended if the error is not retryable."""
+    text = f"{route}: {format_rpc_error(error)}"
     return JoinUnavailable(text) if error.code() in _RETRYABLE_CODES else JoinRefused(text + advice)
 
 
-def refusal_text(error: grpc.aio.AioRpcError) -> str:
-    """Returns the message of a rejected call, with its reason and the next step that the controller suggests."""
-    info, text = error_info_of(error), error.details() or error.code().name
+def format_rpc_error(error: grpc.aio.AioRpcError) -> str:
+    """Formats an RPC error with its reason code and the controller's suggested next step."""
+    info, text = get_error_info(error), error.details() or error.code().name
     if info.reason:
         text += f" ({info.reason})"
     if next_step := info.metadata.get("next_step"):
@@ -278,27 +311,31 @@ def refusal_text(error: grpc.aio.AioRpcError) -> str:
     return text
 
 
-async def first_answer(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
-    """Repeats a call until a controller answers. Raises JoinRefused, JoinUnavailable.
+async def retry_until_available(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
+    """Retries `call` until a controller responds or the monotonic `deadline_s` passes.
 
-    Meanwhile, it says on standard error why none has answered, whenever the cause is a new one.
+    Prints each distinct failure cause to standard error once. Raises JoinRefused, JoinUnavailable.
     """
-    said: deque[str] = deque(maxlen=MAX_TARGETS)
+    printed_causes: deque[str] = deque(maxlen=MAX_TARGETS)
 
-    def say(cause: str) -> None:
-        if cause not in said:
-            said.append(cause)
+    def print_once(cause: str) -> None:
+        if cause not in printed_causes:
+            printed_causes.append(cause)
             click.echo(f"{cause}; still trying", err=True)
 
-    silence = f"no answer within {SILENCE_NOTE_S:g} s: the link is slow, a firewall drops it, or the address is wrong"
+    slow_message = (
+        f"no response after {SLOW_RESPONSE_NOTICE_S:g} s (slow link, firewall or wrong address)"
+    )
     while True:
-        note = asyncio.get_running_loop().call_later(SILENCE_NOTE_S, say, silence)
+        timer = asyncio.get_running_loop().call_later(
+            SLOW_RESPONSE_NOTICE_S, print_once, slow_message
+        )
         try:
             return await call()
         except JoinUnavailable as error:
             if time.monotonic() + RETRY_S > deadline_s:
                 raise
-            say(str(error))
+            print_once(str(error))
         finally:
-            note.cancel()
+            timer.cancel()
         await asyncio.sleep(RETRY_S)

@@ -1,4 +1,4 @@
-"""The key of a newcomer whose certificate is not issued yet. It is stored first, so that a join can be repeated."""
+"""The private key of a join in progress. It is stored before the request is sent, so that the join can be retried."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, new_tls_key, read_tls_key
 
 KEY_FILE = "enrolling-key.pem"
 
-#: The same for keys in a TPM. While it exists, the agent asks for their certificate.
+#: The equivalent file for TPM keys. While it exists, the agent keeps requesting a certificate for those keys.
 TPM_KEYS_FILE = "enrolling-tpm-keys.pem"
 
 
-def pending_key(directory: Path) -> TlsKey:
-    """Returns the key of a join that was started here earlier, or a new one. Raises `TrustError`."""
+def load_or_create_pending_key(directory: Path) -> TlsKey:
+    """Returns the key from an earlier join attempt, or generates and stores a new key. Raises `TrustError`."""
     path = directory / KEY_FILE
     try:
         directory.mkdir(parents=True, exist_ok=True)
         if not path.exists():
             write_file(path, to_pem(new_tls_key()), private=True)
     except OSError as error:
-        raise FilesUnusable(f"{path} cannot be used: {error.strerror}") from error
+        raise FilesUnusable(f"cannot create key file {path}: {error.strerror}") from error
     return read_tls_key(read_bounded(path, MAX_KEY_BYTES))

@@ -1,4 +1,4 @@
-"""The exchange by which a host becomes a replica of a controller. The answer is an encrypted backup."""
+"""The protocol for joining a host to a controller as a new replica. The response is an encrypted backup."""
 
 from __future__ import annotations
 
@@ -9,27 +9,41 @@ import grpc.aio
 
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinUnavailable
-from souverix.join.listener import CALL_TIMEOUT_S, VerifiedController, ask_issuer, failure_of
+from souverix.join.listener import (
+    CALL_TIMEOUT_S,
+    VerifiedController,
+    call_token_issuer,
+    to_join_error,
+)
 from souverix.join.token import Token
 
 
-async def ask_leader(
-    token: Token, request: join_pb2.JoinReplicaRequest, answer: BinaryIO, wait_s: float
+async def download_replica_backup(
+    token: Token, request: join_pb2.JoinReplicaRequest, output: BinaryIO, wait_s: float
 ) -> None:
-    """Writes the answer of the leader to a file. Raises `JoinRefused`, `JoinUnavailable`, `OSError`."""
+    """Sends a replica join request to the leader and saves the encrypted backup that it returns.
 
-    async def ask(verified: VerifiedController, stub: Any) -> None:
-        answer.seek(0)
-        answer.truncate()
+    Args:
+        token: The replica join token, which also locates the leader.
+        request: The join request.
+        output: The file to write. It is truncated before each attempt.
+        wait_s: How long to retry while no leader is available, in seconds.
+
+    Raises `JoinRefused`, `JoinUnavailable`, `OSError`.
+    """
+
+    async def download(verified: VerifiedController, stub: Any) -> None:
+        output.seek(0)
+        output.truncate()
         call = stub.JoinReplica(request)
         try:
-            # A backup has any size, so only silence has a limit.
+            # A backup can be arbitrarily large, so the timeout applies to each message.
             while (reply := await asyncio.wait_for(call.read(), CALL_TIMEOUT_S)) != grpc.aio.EOF:
-                answer.write(reply.data)
+                output.write(reply.data)
         except grpc.aio.AioRpcError as error:
-            raise failure_of(verified.route, error) from error
+            raise to_join_error(verified.route, error) from error
         except TimeoutError as error:
-            raise JoinUnavailable(f"{verified.route}: the backup does not go on") from error
-        answer.flush()
+            raise JoinUnavailable(f"{verified.route}: the backup download stalled") from error
+        output.flush()
 
-    await ask_issuer(token, ask, wait_s)
+    await call_token_issuer(token, download, wait_s)

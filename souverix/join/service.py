@@ -1,4 +1,4 @@
-"""Starts the service of a program that has joined."""
+"""Starts the systemd service after a successful join."""
 
 from __future__ import annotations
 
@@ -7,35 +7,35 @@ from pathlib import Path
 
 from souverix.join.errors import JoinRefused
 
-#: Where the units of the packages look for settings.
+#: The configuration directory used by the packaged systemd units.
 SETTINGS_DIRECTORY = Path("/etc/souverix")
 
-#: It exists if systemd runs (sd_booted(3)).
+#: This directory exists if systemd is running (sd_booted(3)).
 _SYSTEMD = Path("/run/systemd/system")
 
 
 def is_service(settings: Path) -> bool:
-    """Tells whether systemd runs, and the units of the packages read `settings`."""
+    """Returns whether systemd is running and the `settings` file is in the packaged units' configuration directory."""
     return settings.absolute().parent == SETTINGS_DIRECTORY and _SYSTEMD.is_dir()
 
 
 def start_service(unit: str, settings: Path, *, restart: bool = False) -> bool:
-    """Starts a unit, now and at each boot. Returns False if systemd does not run, or the unit would not read
-    `settings`.
+    """Enables and starts a systemd unit.
 
-    Raises `JoinRefused` if systemd refuses.
+    Returns False if systemd is not running or the unit would not read the `settings` file. Raises `JoinRefused` if
+    systemctl fails.
     """
     if not is_service(settings):
         return False
     for verb in ("enable", "restart" if restart else "start"):
-        done = subprocess.run(
+        result = subprocess.run(
             ["systemctl", verb, unit],
             capture_output=True,
             text=True,
             check=False,
         )
-        if done.returncode:
+        if result.returncode:
             raise JoinRefused(
-                f"{settings} is written, but `systemctl {verb} {unit}` failed: {done.stderr.strip()}"
+                f"wrote {settings}, but `systemctl {verb} {unit}` failed: {result.stderr.strip()}"
             )
     return True

@@ -1,7 +1,7 @@
-"""The full token, which is all that a newcomer needs: DOMAIN.ID.SECRET.DETAILS.
+"""The full join token, DOMAIN.ID.SECRET.DETAILS, which contains everything needed to join.
 
-The first three parts are what the controller checks. The details say where it is, and how to recognise it. They are not
-signed: whoever can change a token can replace it.
+The controller checks the first three parts. DETAILS encodes the controller's addresses, domain path and root CA
+fingerprint. It is unsigned, because an attacker who can modify a token could also replace the whole token.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from souverix.settings.addresses import host_of
 from souverix.settings.options import combined, option
 from souverix.v1 import enrollment_pb2
 
-#: Most characters that are read of a file. A token with the long names of 16 replicas has 12,000.
+#: Maximum number of characters read from a token file. A token for 16 replicas with long host names has 12,000.
 MAX_FILE_CHARACTERS = 16 * 1024
 
 _ID = "[a-z0-9-]{1,63}"
 _TOKEN = re.compile(rf"({_ID}\.{_ID}\.[0-9a-f]{{64}})\.([A-Za-z0-9_-]+)")
 
-#: The command that takes each kind of token.
+#: The command that accepts each kind of token.
 COMMANDS = {
     enrollment_pb2.ENROLLMENT_KIND_NODE: "souverix-node join",
     enrollment_pb2.ENROLLMENT_KIND_RELAY: "souverix-node enroll",
@@ -35,12 +35,13 @@ COMMANDS = {
     enrollment_pb2.ENROLLMENT_KIND_USER: "souverixctl auth join",
 }
 
-#: The two ways to give a token to a command; `given_token` reads them.
+#: The TOKEN argument and the --token-file option. `read_token_options` reads their values.
 token_options = combined(
     click.argument("token", default=""),
     option(
         "--token-file FILE",
-        "File with the token, or - for standard input. Others on this machine can see a TOKEN on the command line.",
+        "Read the token from FILE, or - for standard input. A TOKEN on the command line is visible "
+        "to other local users.",
         type=click.File(errors="replace"),
     ),
 )
@@ -48,7 +49,7 @@ token_options = combined(
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A full token."""
+    """A full join token."""
 
     #: DOMAIN.ID.SECRET.
     secret: str = field(repr=False)
@@ -56,12 +57,12 @@ class Token:
 
     @property
     def domain(self) -> str:
-        """The domain whose controller has made the token."""
+        """The domain whose controller issued the token."""
         return self.secret.partition(".")[0]
 
     @property
     def text(self) -> str:
-        """The token as one word."""
+        """The token encoded as a single string."""
         encoded = base64.urlsafe_b64encode(self.details.SerializeToString())
         return f"{self.secret}.{encoded.decode().rstrip('=')}"
 
@@ -69,39 +70,43 @@ class Token:
         """Raises `JoinRefused` unless the token is of one of these kinds."""
         if self.details.kind not in kinds:
             command = COMMANDS.get(self.details.kind)
-            advice = f"give it to `{command}`" if command else "it needs a later release"
-            raise JoinRefused(f"the token is not for this command: {advice}")
+            advice = (
+                f"use it with `{command}`" if command else "it requires a newer version of Souverix"
+            )
+            raise JoinRefused(f"wrong token type for this command; {advice}")
 
 
 def find_token(text: str) -> Token | None:
-    """Returns the full token among the words of a text, if there is one. Raises `JoinRefused` if it is damaged."""
+    """Returns the first full token in `text`, or None. Raises `JoinRefused` if the token is corrupt."""
     parts = next(filter(None, map(_TOKEN.fullmatch, text.split())), None)
     if parts is None:
         return None
-    damaged = JoinRefused("the end of the token is damaged; was all of it copied?")
+    corrupt_error = JoinRefused(
+        "the token is truncated or corrupt; check that it was copied completely"
+    )
     try:
         details = join_pb2.JoinTokenDetails.FromString(base64.urlsafe_b64decode(parts[2] + "=="))
     except (ValueError, DecodeError) as error:
-        raise damaged from error
+        raise corrupt_error from error
     token = Token(parts[1], details)
     addresses = (details.addresses, details.enrollment_addresses)
     if (
         details.path[-1:] != [token.domain]
         or not re.fullmatch(r"([A-Za-z0-9][A-Za-z0-9._-]*)?", details.name)
-        or not all(each and all(map(host_of, each)) for each in addresses)
+        or not all(group and all(map(host_of, group)) for group in addresses)
     ):
-        raise damaged
+        raise corrupt_error
     return token
 
 
-def given_token(text: str, file: IO[str] | None) -> Token:
-    """Returns the token that `token_options` have taken. Raises `JoinRefused`, `click.UsageError`."""
+def read_token_options(text: str, file: IO[str] | None) -> Token:
+    """Reads the token passed through `token_options`. Raises `JoinRefused`, `click.UsageError`."""
     if bool(text) == (file is not None):
-        raise click.UsageError("give either TOKEN or its file")
+        raise click.UsageError("specify exactly one of TOKEN and --token-file")
     token = find_token(file.read(MAX_FILE_CHARACTERS) if file is not None else text)
     if token is None:
         raise JoinRefused(
-            "this is no full token (DOMAIN.ID.SECRET.DETAILS), as `souverixctl create token` makes it; was all of it "
-            "copied?"
+            "invalid token: expected DOMAIN.ID.SECRET.DETAILS, as printed by `souverixctl create "
+            "token`; check that it was copied completely"
         )
     return token

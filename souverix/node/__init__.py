@@ -1,4 +1,4 @@
-"""The reference node agent. It keeps one stream to its controller, and keeps its state across outages.
+"""The reference node agent. It maintains a single stream to its controller and persists its state across outages.
 
-The agent knows only the protocol (`proto/`). It must never import the controller or the federation.
+The agent depends only on the protocol (`proto/`). It must never import `controller` or `federation`.
 """

@@ -1,7 +1,7 @@
-"""One node's agent: connects its storage, reporter, commands and link.
+"""The node agent, which wires together storage, reporting, command execution and the controller link.
 
-It carries out the effects of the link. The protocol itself is in `link`, commands are in `commands`, reports in
-`reporter`.
+The agent executes the effects emitted by the link state machine. The protocol is implemented in `link`, commands in
+`commands`, and reports in `reporter`.
 """
 
 from __future__ import annotations
@@ -65,12 +65,12 @@ from souverix.v1 import node_pb2, replica_pb2
 
 T = TypeVar("T")
 
-RUN_BYTES = 8
-"""Random bytes in the id of one run of the agent, so that no two runs of a node have the same id."""
+RUN_ID_BYTES = 8
+"""Number of random bytes in a run ID, which distinguishes each start of a node's agent."""
 
 
 class Agent:
-    """One node's agent on an open state directory."""
+    """The agent for one node, backed by an open state directory."""
 
     def __init__(
         self,
@@ -94,14 +94,28 @@ class Agent:
         certificate: AgentCertificate | None = None,
         tunnels: NodeTunnels | None = None,
     ) -> None:
-        """`credentials` returns the node's certificate and roots. Without them, the agent trusts whoever answers.
+        """Creates the agent without connecting to a controller.
 
-        `fetch_payload` is needed with TLS; by default, payloads are fetched without. `encryption_key` returns the
-        node's public key for secret values; None if it has none. `refused` is called if a controller does not accept
-        the node's identity. `restart` stops this agent, and starts it again; None if that is not possible. `linked` is
-        called with the address at which the controller has welcomed the node. `plan` replaces the addresses of the
-        settings. `learn` is called with the addresses of the controller's replicas. With `certificate`, the agent
-        follows rotations of authorities and roots.
+        Args:
+            settings: The agent's configuration.
+            database: The open state database.
+            config_directory: The directory for applied configuration, directly inside the state directory.
+            host: The platform to inspect.
+            clock: The time source.
+            chance: Returns a random number in [0, 1) for jitter.
+            describe: Adds extra fields to each actual state report.
+            dialler: Opens streams to the controller. The default uses plaintext.
+            telemetry: Receives metrics and traces.
+            credentials: Returns the node certificate and root CAs. If None, the controller is not authenticated.
+            fetch_payload: Downloads a payload. Required with TLS, because the default uses plaintext.
+            encryption_key: Returns the public key for encrypting secrets to this node, or None if there is none.
+            on_rejected: Called when a controller rejects the node's identity.
+            restart: Restarts the agent. None if restarting is unsupported.
+            on_linked: Called with the address in use when the controller welcomes the node.
+            plan: Overrides the configured addresses.
+            learn: Called with the controller's replica addresses.
+            certificate: The node certificate, to be updated during CA and root rotations.
+            tunnels: Serves tunnel requests. None disables tunnels.
         """
         node = settings.node
         self._credentials = credentials
@@ -113,8 +127,8 @@ class Agent:
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
-        self.run_id = secrets.token_hex(RUN_BYTES)
-        # These three belong to one stream.
+        self.run_id = secrets.token_hex(RUN_ID_BYTES)
+        # Per-stream state, reset for each connection.
         self._authenticator: Authenticator | None = None
         self._welcome = nodelink_pb2.Welcome()
         self._frames_signed = 0
@@ -181,17 +195,21 @@ class Agent:
         )
         self._upcoming = UpcomingContent(self._components, self._fetch, self._is_working)
         fetch_now = self._upcoming.fetch_now
-        sent = SentSecrets(configuration, self._components, credentials, settings.secrets_directory)
-        self._applier = Applier(self._reporter, self._components, fetch_now, self._is_linked, sent)
-        programs = DecommissionHooks(settings.decommissioning, state_dir, node)
+        sent_secrets = SentSecrets(
+            configuration, self._components, credentials, settings.secrets_directory
+        )
+        self._applier = Applier(
+            self._reporter, self._components, fetch_now, self._is_linked, sent_secrets
+        )
+        hooks = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
-        workers = Workers(self._applier, programs, scripts, logs, self._restart)
+        workers = Workers(self._applier, hooks, scripts, logs, self._restart)
         self._commands = Commands(self._ledger, workers, self._result_ready, telemetry)
         telemetry.gauge(BACKLOG, lambda: [(self._backlog.waiting,)])
         telemetry.gauge(LINKED, lambda: [(int(self._is_linked()),)])
 
     def link_status(self) -> LinkStatus:
-        """How the link stands now."""
+        """Returns the current status of the controller link."""
         return self._link_watch.status(self._clock.monotonic_s())
 
     def _is_linked(self) -> bool:
@@ -199,11 +217,11 @@ class Agent:
 
     def _is_working(self) -> bool:
         workers = (self._applier, self._attestations, self._reporter)
-        is_busy = self._ledger.open_commands() > 0 or any(each.is_working for each in workers)
+        is_busy = self._ledger.open_commands() > 0 or any(worker.is_working for worker in workers)
         return is_busy or self._components.is_updating()
 
     def _has_unconfirmed(self) -> bool:
-        # An isolated node must keep its backlog.
+        # An isolated node cannot send its backlog, so only count the backlog while linked.
         return bool((self._backlog.waiting and self._is_linked()) or self._ledger.unacknowledged())
 
     async def _fetch(self, digest: str, directory: Path) -> object:
@@ -211,7 +229,7 @@ class Agent:
         return await self._fetch_payload(digest, directory)
 
     async def run(self, stop: asyncio.Event, renew: Renew = keep_pause) -> None:
-        """Run the agent until `stop` is set. Starts without a controller, too. Raises StateUnavailable."""
+        """Runs the agent until `stop` is set, even if no controller is reachable. Raises StateUnavailable."""
         await first_done(self._applier.secrets.restore(), stop.wait())
         self._commands.recover()
         fence = self._identity.fence
@@ -239,13 +257,13 @@ class Agent:
         self._log.info("agent_stopped", backlog=self._backlog.waiting)
 
     def report(self) -> None:
-        """Look at the node's state now, and report it if it has changed. Raises StateUnavailable."""
+        """Reports the node's actual state immediately if it has changed. Raises StateUnavailable."""
         self._reporter.report_actual_state()
 
     def _restart(self) -> None:
         if self._restart_process is None:
-            raise CommandRefused("this agent is a part of another program, and cannot restart")
-        # From now on, no result is sent. So the restarted agent sends that of the restart.
+            raise CommandRefused("the agent is embedded in another process and cannot restart")
+        # Stop the link first, so that the restart command's result is sent by the restarted agent.
         self._link.stop(self._clock.monotonic_s())
         self._restart_process()
 
@@ -281,15 +299,15 @@ class Agent:
                 )
             case effects.LinkClosed():
                 self._replay = None
-                is_refused = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
-                if is_refused:
+                is_rejected = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
+                if is_rejected:
                     self._try_write(self._identity.count_refused_frame)
                 if effect.was_established:
                     self._reporter.events.outage_began(effect.detail)
                 elif self._certificate is not None and effect.may_be_refusal:
                     self._certificate.is_in_doubt.set()
                 is_lost = effect.was_established and effect.detail != effects.CERTIFICATE_RENEWED
-                log = self._log.warning if is_lost or is_refused else self._log.info
+                log = self._log.warning if is_lost or is_rejected else self._log.info
                 log(
                     "link_lost" if effect.was_established else "dial_failed",
                     controller=effect.address,
@@ -299,12 +317,12 @@ class Agent:
             case effects.Dial():
                 self._welcome, self._frames_signed = nodelink_pb2.Welcome(), 0
                 if self._credentials is not None:
-                    withdrawn = self._certificate.withdrawn_keys if self._certificate else ()
-                    self._authenticator = Authenticator(self._credentials(), withdrawn)
+                    withdrawn_keys = self._certificate.withdrawn_keys if self._certificate else ()
+                    self._authenticator = Authenticator(self._credentials(), withdrawn_keys)
                 self._log.info("dialling", controller=effect.address)
 
     def _handle_frame(self, frame: nodelink_pb2.ConnectResponse, delay_s: float) -> None:
-        """Does what a frame of the controller says."""
+        """Dispatches a frame received from the controller."""
         match frame.WhichOneof("kind"):
             case "welcome":
                 self._on_welcome(frame.welcome)
@@ -357,14 +375,16 @@ class Agent:
     async def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
         match send:
             case effects.SendHello():
-                return _frame(hello=self._build_hello())
+                return _build_request(hello=self._build_hello())
             case effects.SendProof():
                 credentials = self._credentials() if self._credentials else None
                 node, key = self._settings.node, self._encryption_key
                 proof = await prove(send, node, self.run_id, self._identity, key, credentials)
-                return _frame(proof=proof)
+                return _build_request(proof=proof)
             case effects.SendReplayChunk():
-                return _frame(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
+                return _build_request(
+                    replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes)
+                )
             case effects.SendHeartbeat():
                 heartbeat = nodelink_pb2.AgentHeartbeat(
                     ping_ms=send.ping_ms,
@@ -372,36 +392,38 @@ class Agent:
                     backlog_reports=self._backlog.waiting,
                     nonce=send.nonce,
                 )
-                return _frame(heartbeat=heartbeat)
+                return _build_request(heartbeat=heartbeat)
             case effects.SendResult():
-                return _frame(result=self._ledger.result(send.command_id))
+                return _build_request(result=self._ledger.result(send.command_id))
             case effects.SendAttestation():
-                return _frame(attestation=self._attestations.statement(send.nonce))
+                return _build_request(attestation=self._attestations.statement(send.nonce))
             case effects.SendReport():
                 report = self._try_write(lambda: self._backlog.next_after(send.after))
-                return _frame(report=report)
+                return _build_request(report=report)
             case effects.SendChunk():
                 data = self._backlog.chunk(send.digest)
                 if data is None:
                     self._log.error("chunk_missing", digest=send.digest)
                     return None
                 chunk = nodelink_pb2.ValueChunk(digest=send.digest, data=data)
-                if len(packed := zlib.compress(data)) < len(data):
-                    chunk.data, chunk.is_zlib = packed, True
-                return _frame(chunk=chunk)
+                if len(compressed := zlib.compress(data)) < len(data):
+                    chunk.data, chunk.is_zlib = compressed, True
+                return _build_request(chunk=chunk)
             case effects.SendLeaveRequest():
                 request = nodelink_pb2.LeaveRequest(
                     return_after=duration(send.pause_s), backlog_reports=self._backlog.waiting
                 )
-                return _frame(leave_request=request)
+                return _build_request(leave_request=request)
             case effects.SendGoodbye():
-                return _frame(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
+                return _build_request(
+                    goodbye=nodelink_pb2.AgentGoodbye(reason="the agent is shutting down")
+                )
 
     def _open_frame(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
         return frame if self._authenticator is None else self._authenticator.open(frame)
 
     def _sign_frame(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
-        """The frame as it is sent: signed if it changes state and the link passes through a relay."""
+        """Signs a state-changing frame if the link passes through a relay. Returns other frames unchanged."""
         if not self._welcome.signed or frame.WhichOneof("kind") not in SIGNED_KINDS:
             return frame
         raw = frame.SerializeToString(deterministic=True)
@@ -413,7 +435,7 @@ class Agent:
         return nodelink_pb2.ConnectRequest(signed=signed)
 
     def _try_write(self, work: Callable[[], T]) -> T | None:
-        """Returns the result of `work`; None if the disk refuses. The controller or the agent then tries again."""
+        """Returns the result of `work`, or None if a disk write fails. The controller or agent retries later."""
         try:
             return work()
         except DiskUnwritable as error:
@@ -453,16 +475,17 @@ class Agent:
         self._welcome = welcome
         if self._certificate is not None:
             self._certificate.is_in_doubt.clear()
-        durable = welcome.reports_acknowledged
-        if not self._backlog.acknowledged <= durable <= self._backlog.numbered:
+        acknowledged_count = welcome.reports_acknowledged
+        if not self._backlog.acknowledged <= acknowledged_count <= self._backlog.numbered:
             expected = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
             self._backlog.reset_sequence()
             self._reporter.report_soon()
-            self._log.error("sequence_reset", controller_has=durable, expected=expected)
+            self._log.error("sequence_reset", controller_has=acknowledged_count, expected=expected)
             raise SequenceReset(
-                f"the controller has {durable} reports, we expected {expected}: one of us was restored"
+                f"report sequence mismatch: the controller has {acknowledged_count} reports, but the agent "
+                f"expected {expected}; one side was restored from a backup"
             )
-        self._backlog.acknowledge(durable)
+        self._backlog.acknowledge(acknowledged_count)
         self._identity.store_domain(welcome.domain)
         self._identity.store_linked_program(PROGRAM)
         self._on_linked(self._link.address)
@@ -473,7 +496,7 @@ class Agent:
             self._reporter.on_reconnected()
 
     def _announce_results(self) -> int:
-        """Queues all results that the controller has not acknowledged. Returns their number."""
+        """Queues all command results that the controller has not acknowledged, and returns their count."""
         unacknowledged = self._ledger.unacknowledged()
         for command_id in unacknowledged:
             self._link.result_ready(command_id)
@@ -488,6 +511,6 @@ class Agent:
         self._connection.wake_writer()
 
 
-def _frame(**content: Any) -> nodelink_pb2.ConnectRequest | None:
-    """A frame of one kind; None if its content is None."""
+def _build_request(**content: Any) -> nodelink_pb2.ConnectRequest | None:
+    """Builds a frame from a single keyword argument. Returns None if the argument is None."""
     return None if None in content.values() else nodelink_pb2.ConnectRequest(**content)

@@ -1,7 +1,7 @@
-"""The agent's two clocks (monotonic time and wall-clock time), waiting, and conversions to protobuf.
+"""The agent's monotonic and wall clocks, a wait helper, and protobuf time conversions.
 
-All other modules get a Clock as an argument, so that tests can set the time. Inside the agent, dates are whole
-microseconds since 1970 (`_us`), and durations are seconds (`_s`).
+Other modules receive a Clock as an argument, so that tests can control time. In the agent, timestamps are integer
+microseconds since the Unix epoch (`_us`) and durations are seconds (`_s`).
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ US_PER_S = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """Two functions that read the time."""
+    """A monotonic clock and a wall clock."""
 
     monotonic_s: Callable[[], float] = lambda: time.monotonic()
     wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000
 
 
-async def first_set(*events: asyncio.Event, timeout_s: float | None) -> None:
-    """Return when one of `events` is set, or after `timeout_s` (None: no time limit). Leaves no task behind."""
+async def wait_for_any(*events: asyncio.Event, timeout_s: float | None) -> None:
+    """Waits until any of `events` is set or `timeout_s` expires. A timeout of None waits indefinitely."""
     waits = [asyncio.create_task(event.wait()) for event in events]
     try:
         await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -36,19 +36,19 @@ async def first_set(*events: asyncio.Event, timeout_s: float | None) -> None:
 
 
 def timestamp(wall_us: int) -> Timestamp:
-    """The date as a protobuf Timestamp."""
+    """Converts microseconds since the Unix epoch to a protobuf Timestamp."""
     message = Timestamp()
     message.FromMicroseconds(wall_us)
     return message
 
 
 def duration(span_s: float) -> Duration:
-    """The duration as a protobuf Duration, to the microsecond."""
+    """Converts seconds to a protobuf Duration with microsecond precision."""
     message = Duration()
     message.FromMicroseconds(round(span_s * US_PER_S))
     return message
 
 
-def span_s(message: Duration) -> float:
-    """A protobuf Duration in seconds."""
+def to_seconds(message: Duration) -> float:
+    """Converts a protobuf Duration to seconds."""
     return message.seconds + message.nanos / 1e9

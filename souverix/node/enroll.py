@@ -1,4 +1,4 @@
-"""`souverix-node enroll` and `recover`: get a certificate, and do nothing else."""
+"""The `souverix-node enroll` and `recover` commands, which obtain a certificate without starting the agent."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from souverix.join.listener import Pinned
+from souverix.join.listener import PinnedRoots
 from souverix.join.token import MAX_FILE_CHARACTERS, find_token
 from souverix.node.errors import SettingsInvalid, StateUnavailable
 from souverix.node.link.addresses import AddressBook
@@ -26,69 +26,74 @@ from souverix.trust.certificates import fingerprint as fingerprint_of
 from souverix.trust.files import IDENTITY_FILE, TrustFiles
 
 DEFAULT_WAIT_S = 3600.0
-"""How long `enroll` waits for approval by default: enough to call an operator."""
+"""Default time that `enroll` waits for approval, long enough to contact an operator."""
 
 DEFAULT_TIMEOUT_S = 60.0
-"""How long `recover` tries by default."""
+"""Default time that `recover` keeps retrying."""
 
 
-#: How a machine is told to use its TPM.
+#: Options for storing keys in a TPM.
 tpm_options = combined(
     option(
         "--tpm",
-        "Make the keys in the TPM. A listed or approved TPM needs no token. An enrolled node moves its keys.",
+        "Generate the keys in the TPM. A registered or approved TPM needs no token. An enrolled node "
+        "switches to TPM keys.",
     ),
     option(
         "--tpm-device PATH",
-        "The same with this device, or this socket of swtpm. [the one in use, or /dev/tpmrm0]",
+        "Like --tpm, with a specific TPM device or swtpm socket. [default: the device in use, or /dev/tpmrm0]",
         type=click.Path(path_type=Path),
     ),
 )
 
-#: Where a machine gets its certificate, and where it keeps it.
+#: Options that specify where to request the certificate and where to store it.
 _certificate_options = combined(
     option(
         "--config FILE",
-        "Settings file of the agent. Its `node`, `enrollment` and `tls` are used where options are missing.",
+        "Agent configuration file. Its `node`, `enrollment` and `tls` settings provide defaults for "
+        "the options.",
         type=click.Path(path_type=Path),
     ),
     option(
         "--controller HOST:PORT[,…]",
-        "Enrollment listeners of the domain's controller or of its relays, tried in turn.",
+        "Enrollment listener addresses of the domain's controller or relays, tried in order.",
         "enrollment",
         multiple=True,
         callback=split_addresses,
     ),
     option(
         "--tls DIR",
-        "Directory for identity.pem and roots.pem, as `run --tls` takes it.",
+        "Directory for identity.pem and roots.pem. Pass the same directory to `run --tls`.",
         type=click.Path(file_okay=False),
     ),
 )
 
 
 @click.command()
-@option("--node ID", "Id of this node, or of the relay's node.")
+@option("--node ID", "ID of this node or relay.")
 @_certificate_options
-@option("--token TEXT", "The token. Others on this machine may see it in the list of processes.")
+@option("--token TEXT", "Join token. Other local users can see it in the process list.")
 @option(
     "--token-file FILE",
-    "File with the token and the root's fingerprint, as `souverixctl create token --out` writes it. - reads one line "
-    "from standard input.",
+    "Token file written by `souverixctl create token --out`, which includes the root CA fingerprint. "
+    "Use - to read one line from standard input.",
     type=click.Path(path_type=Path, allow_dash=True),
 )
-@option("--root-fingerprint HEX", "SHA-256 of the root, as given with the token.")
+@option("--root-fingerprint HEX", "SHA-256 fingerprint of the root CA, as provided with the token.")
 @option(
     "--roots FILE",
-    "In its place, PEM file of the trusted roots. Default: roots.pem in the directory, if it is there.",
+    "PEM file of trusted root CAs, instead of a fingerprint. [default: roots.pem in the --tls "
+    "directory, if present]",
     type=click.Path(path_type=Path),
 )
 @tpm_options
-@option("--state-dir DIR", "With --tpm, for an enrolled node: the state directory of its agent.")
-@option("--replace", "Put it in place of a certificate that is there.")
+@option(
+    "--state-dir DIR", "Agent state directory. Used with --tpm on a node that is already enrolled."
+)
+@option("--replace", "Replace an existing certificate.")
 @option(
     "--wait SECONDS",
-    "How long to wait for an answer and, if the token needs it, for approval.",
+    "How long to wait for a response, including approval if the token requires it.",
     "wait_s",
     type=click.FloatRange(min=0),
     default=DEFAULT_WAIT_S,
@@ -105,40 +110,46 @@ def enroll(
     wait_s: float,
     **options: Any,
 ) -> None:
-    """Get a certificate with a token or a TPM, and do nothing else: for images, relays and tools. People use `join`.
+    """Get a certificate with a token or TPM, without configuring or starting the agent.
 
-    The private key is made here and never leaves this machine. The controller must prove that it is that of the token's
-    domain, under the root that is named, before it is shown the token. If somebody must approve first, this waits;
-    ended and run again with the same options it goes on.
+    Use this command for images, relays and automation. To set up a node interactively, use `join`.
+
+    The private key is generated locally and never leaves this machine. The token is sent only after the controller has
+    been verified against the root CA and the token's domain. If the enrollment requires approval, the command waits. If
+    it is interrupted, run it again with the same options to resume.
 
     \b
-    An operator creates the token and gives you both lines:
+    An operator creates the token and sends it to you:
       souverixctl create token --node edge-7
     On the machine:
       souverix-node enroll --node edge-7 --controller 192.0.2.7:7444 --token-file token --root-fingerprint HEX --tls tls
       souverix-node run --node edge-7 --controller 192.0.2.7:7443 --tls tls --state-dir /var/lib/souverix-node
-    Without a token, if the domain lists this machine's TPM:
+    Without a token, if this machine's TPM is registered in the domain:
       souverix-node enroll --tpm --controller 192.0.2.7:7444 --root-fingerprint HEX --tls tls
-    With the Debian package, after /etc/souverix/node.toml was written:
+    With the Debian package, after writing /etc/souverix/node.toml:
       souverix-node enroll --config /etc/souverix/node.toml --token-file token
       systemctl enable --now souverix-node
     """
-    settings, directory = _certificate_settings(config, options)
+    settings, directory = _load_certificate_settings(config, options)
     if tpm or tpm_device:
-        secret, of_token = _token(token, token_file) if token or token_file else ("", "")
-        fingerprint, pinned = root_fingerprint or ("" if roots else of_token), None
+        secret, embedded_fingerprint = (
+            _read_token(token, token_file) if token or token_file else ("", "")
+        )
+        fingerprint, pinned = root_fingerprint or ("" if roots else embedded_fingerprint), None
         if fingerprint or roots:
             pinned = pinned_roots(directory, fingerprint, roots)
-        use_tpm(tpm_device, settings, directory, pinned, secret, replace, wait_s)
+        ensure_tpm_certificate(tpm_device, settings, directory, pinned, secret, replace, wait_s)
         return
     if not settings.node:
-        raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
+        raise SettingsInvalid(
+            "a node ID is required; pass --node ID or set `node` in the configuration file"
+        )
     if (directory / IDENTITY_FILE).exists() and not replace:
         raise SettingsInvalid(
-            f"{directory / IDENTITY_FILE} is there: this machine has a certificate. Add --replace to enroll anew, "
-            "or renew an expired one by souverix-node recover"
+            f"certificate {directory / IDENTITY_FILE} already exists; pass --replace to enroll again, "
+            "or run `souverix-node recover` to renew an expired certificate"
         )
-    secret, token_fingerprint = _token(token, token_file)
+    secret, token_fingerprint = _read_token(token, token_file)
     pinned = pinned_roots(
         directory, root_fingerprint or ("" if roots else token_fingerprint), roots
     )
@@ -148,57 +159,61 @@ def enroll(
     )
 
 
-def use_tpm(
+def ensure_tpm_certificate(
     device: Path | None,
     settings: Settings,
     directory: Path,
-    pinned: Pinned | None,
+    pinned: PinnedRoots | None,
     token: str,
     replace: bool,
     wait_s: float,
 ) -> None:
-    """Gets a certificate for keys in a TPM, unless they work already, and neither `replace` nor `token` is given.
+    """Obtains a certificate for TPM keys.
 
-    An enrolled node stays the same node, unless both `replace` and `pinned` are given. Raises OperatorActionRequired,
-    JoinRefused, JoinUnavailable, StateUnavailable, TrustError.
+    Does nothing if the node already has working keys in that TPM, unless `replace` or `token` is given. An enrolled
+    node keeps its identity, unless both `replace` and `pinned` are given.
+
+    Raises OperatorActionRequired, JoinRefused, JoinUnavailable, StateUnavailable, TrustError.
     """
-    # Imported here, because the running agent has this module in its memory.
+    # Imported lazily to reduce the running agent's memory usage.
     from souverix.node.link.tpm_enrolling import enroll_by_tpm
     from souverix.tpm.device import DEFAULT_PATH
 
     paths = TrustFiles.in_directory(directory)
-    own = paths.read() if paths.certificate.exists() and not (replace and pinned) else None
-    if own and settings.node not in ("", own.identity.name):
+    credentials = paths.read() if paths.certificate.exists() and not (replace and pinned) else None
+    if credentials and settings.node not in ("", credentials.identity.name):
         raise SettingsInvalid(
-            f"this host has joined as {own.identity}, not as {settings.node}. Add --replace to give that up"
+            f"this host has already joined as {credentials.identity}, not as {settings.node}; pass --replace "
+            "to discard that identity"
         )
     if (
-        own
+        credentials
         and pinned
         and not {pinned.fingerprint, *map(fingerprint_of, pinned.roots)}
-        & {*map(fingerprint_of, own.roots)}
+        & {*map(fingerprint_of, credentials.roots)}
     ):
         raise SettingsInvalid(
-            f"this host has joined as {own.identity}, under another root. Add --replace to give that up"
+            f"this host has already joined as {credentials.identity} under a different root CA; pass "
+            "--replace to discard that identity"
         )
     device = device.absolute() if device else None
-    if own and own.tpm_keys:
-        in_use = own.tpm_keys.tpm.path
-        device = device or in_use
+    if credentials and credentials.tpm_keys:
+        current_device = credentials.tpm_keys.tpm.path
+        device = device or current_device
         try:
-            own.tpm_keys.check()
+            credentials.tpm_keys.check()
         except TpmError as error:
             click.echo(str(error), err=True)
         else:
-            if device == in_use and not (replace or token):
-                click.echo(f"{own.identity.name} has its keys in the TPM already")
+            if device == current_device and not (replace or token):
+                click.echo(f"{credentials.identity.name} already uses TPM keys")
                 return
     device = device or DEFAULT_PATH
     if not device.exists():
         raise StateUnavailable(
-            f"there is no TPM at {device}: enable it in the firmware, or name it with --tpm-device"
+            f"no TPM found at {device}; enable the TPM in the firmware or specify its path with --tpm-device"
         )
-    trust = own or pinned or pinned_roots(directory, "", None)
+    trust = credentials or pinned or pinned_roots(directory, "", None)
     asyncio.run(enroll_by_tpm(device, settings, paths, trust, token, wait_s))
 
 
@@ -206,66 +221,71 @@ def use_tpm(
 @_certificate_options
 @option(
     "--timeout SECONDS",
-    "How long to try.",
+    "How long to keep retrying.",
     "timeout_s",
     type=click.FloatRange(min=0),
     default=DEFAULT_TIMEOUT_S,
 )
 @option(
-    "--state-dir DIR", "The agent's state directory, with the key that its controller has pinned."
+    "--state-dir DIR",
+    "Agent state directory, which contains the agent key that the controller has pinned.",
 )
 @option(
     "--root-fingerprint HEX",
-    "After a theft of the root: SHA-256 of the new one, which is then trusted in place of the old.",
+    "SHA-256 fingerprint of a new root CA to trust instead of the old one. Use after a root CA compromise.",
     default="",
 )
 def recover(config: Path | None, timeout_s: float, root_fingerprint: str, **options: Any) -> None:
-    """Replace a certificate that expired, or whose authority or root was replaced, while this machine was offline.
+    """Replace a certificate that expired, or whose CA was replaced, while this machine was offline.
 
-    The old key proves the identity; if the authority is withdrawn, the agent's key must do so, too. This works for 90
-    days after the expiry, unless the controller is set otherwise.
-    `run --enrollment` does this by itself.
+    The machine authenticates with its old private key. If the issuing CA has been withdrawn, the agent key is also
+    required. By default, the controller allows recovery for 90 days after expiry. An agent started with `run
+    --enrollment` recovers automatically.
 
     \b
       souverix-node recover --controller 192.0.2.7:7444 --tls tls
     """
-    settings, directory = _certificate_settings(config, options)
+    settings, directory = _load_certificate_settings(config, options)
     if root_fingerprint:
         root_fingerprint = pinned_roots(directory, root_fingerprint, None).fingerprint
     addresses = AddressBook(settings).enrollment
     asyncio.run(recover_in(directory, addresses, timeout_s, settings.state_dir, root_fingerprint))
 
 
-def _certificate_settings(config: Path | None, options: dict[str, Any]) -> tuple[Settings, Path]:
-    """Returns the settings that a certificate needs, and the directory for it. Raises SettingsInvalid."""
+def _load_certificate_settings(
+    config: Path | None, options: dict[str, Any]
+) -> tuple[Settings, Path]:
+    """Loads the enrollment settings and returns them with the certificate directory. Raises SettingsInvalid."""
     settings = load_settings(config, options)
     if not settings.enrollment:
         raise SettingsInvalid(
-            "no controller is named: add --controller HOST:PORT, or enrollment in the file"
+            "an enrollment address is required; pass --controller HOST:PORT or set `enrollment` in "
+            "the configuration file"
         )
     directory = settings.tls.certificate.parent if settings.tls else None
     if directory is None or settings.tls != TrustFiles.in_directory(directory):
         raise SettingsInvalid(
-            "where is the certificate kept? Add --tls DIR, or a directory as tls in the file"
+            "a certificate directory is required; pass --tls DIR or set `tls` to a directory in the "
+            "configuration file"
         )
     if settings.state_dir:
         check_state_format(Path(settings.state_dir))
     return settings, directory
 
 
-def _token(text: str | None, file: Path | None) -> tuple[str, str]:
-    """Returns the token, and the root's fingerprint if the file has it. Raises SettingsInvalid."""
+def _read_token(text: str | None, file: Path | None) -> tuple[str, str]:
+    """Returns the token secret and the root CA fingerprint, which is empty if absent. Raises SettingsInvalid."""
     if (text is None) == (file is None):
-        raise SettingsInvalid("the token is given by --token-file, or by --token")
+        raise SettingsInvalid("specify exactly one of --token-file and --token")
     try:
         if text is None and str(file) == "-":
             text = sys.stdin.readline(MAX_FILE_CHARACTERS)
         elif text is None:
-            with open(str(file), encoding="ascii") as opened:
-                text = opened.read(MAX_FILE_CHARACTERS)
+            with open(str(file), encoding="ascii") as stream:
+                text = stream.read(MAX_FILE_CHARACTERS)
     except (OSError, UnicodeDecodeError) as error:
-        raise SettingsInvalid(f"{file} cannot be read: {error}") from error
-    if full := find_token(text):
-        return full.secret, full.details.root_sha256.hex()
+        raise SettingsInvalid(f"cannot read {file}: {error}") from error
+    if full_token := find_token(text):
+        return full_token.secret, full_token.details.root_sha256.hex()
     secret, root_fingerprint = [*text.split(), "", ""][:2]
     return secret, root_fingerprint

@@ -1,6 +1,6 @@
-"""The agent's exceptions, grouped by who must act, and the exit codes of its programs.
+"""The agent's exceptions, grouped by who must act, and their exit codes.
 
-Each message names the cause and the next step, because it is shown to a person unchanged.
+Messages are shown to the user verbatim, so they should state the cause and the fix.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from souverix.trust.transient_errors import is_transient
 
 
 class AgentError(Exception):
-    """Base class of all exceptions that the agent raises on purpose."""
+    """Base class for the agent's expected errors."""
 
 
 class OperatorActionRequired(AgentError):
-    """The agent cannot start or continue until a person changes something, or a condition of the host passes."""
+    """The agent cannot start or continue until an operator intervenes or a host problem clears."""
 
 
 class SettingsInvalid(OperatorActionRequired):
@@ -28,55 +28,57 @@ class SettingsInvalid(OperatorActionRequired):
 
 
 class StateDirUnusable(OperatorActionRequired):
-    """The state directory cannot be used: another agent uses it, or it belongs to another node or version."""
+    """The state directory is in use by another agent, or belongs to another node or agent version."""
 
 
 class AddressUnavailable(AgentError):
-    """A relay cannot listen on its address now."""
+    """A relay currently cannot bind its listen address."""
 
 
 class StateUnavailable(AgentError):
-    """Something in the state directory cannot be used now. The agent tries again later."""
+    """Part of the agent's state is temporarily unavailable. The agent retries later."""
 
 
 class DiskUnwritable(StateUnavailable):
-    """The disk of the state directory accepts no writes (full, read-only or failing). Nothing was changed."""
+    """The state directory's disk is full, read-only or failing. Nothing was changed."""
 
 
 class CommandRefused(AgentError):
-    """The node refuses a command. Its issuer must act; nothing was changed."""
+    """The node rejected a command without changing anything. The command's issuer must act."""
 
 
 class UpdateFailed(AgentError):
-    """A component could not be brought to what was wanted. The text says what became of it."""
+    """A component could not be updated to its desired state. The message describes its current state."""
 
 
 class StepFailed(AgentError):
-    """A step of the node's decommissioning has failed. A person must do it."""
+    """A decommissioning step failed and must be completed manually."""
 
 
 class EventRefused(AgentError):
-    """An event of a program is invalid, or there are too many. It was not stored; others are not affected."""
+    """An event from a local process was dropped because it is invalid or exceeds a limit. Other events are
+    unaffected.
+    """
 
 
 class EventNotAccepted(AgentError):
-    """The agent did not accept an event, or did not answer."""
+    """The agent rejected an event or did not respond."""
 
 
 class NotAuthentic(AgentError):
-    """A frame does not come from the node's controller, or not at this place. The agent dials the next address."""
+    """A frame is not from the node's controller, or is out of sequence. The agent connects to the next address."""
 
 
 class ReplayRefused(AgentError):
-    """The controller asks for a replay of reports that this node does not have. The agent dials again."""
+    """The controller requested a replay of reports that this node does not have. The agent reconnects."""
 
 
 class SequenceReset(AgentError):
-    """The controller's count of reports contradicts ours. The numbering began again at 1; a new hello must tell it."""
+    """The controller and agent disagree on the report sequence. The agent has renumbered from 1 and must reconnect."""
 
 
-def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -> None:
-    """Runs `action`. If it fails, prints the cause in one line, and exits: with 2 if only a person can help, or 1."""
+def run_or_exit(action: Callable[[], None], program: str = "souverix-node") -> None:
+    """Runs `action`. On failure, prints a one-line error and exits with 2 if an operator must act, otherwise with 1."""
     cause: BaseException | None = None
     try:
         action()
@@ -89,13 +91,13 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
         JoinUnavailable,
         EventNotAccepted,
     ) as failures:
-        # Several tasks may fail together, each in a group of its own.
+        # Several tasks can fail at once, in nested exception groups. Report the first error.
         cause = failures
         while isinstance(cause, BaseExceptionGroup):
             cause = cause.exceptions[0]
     if cause is not None:
         click.echo(f"{program}: {cause}", err=True)
-        is_final = isinstance(
+        is_permanent = isinstance(
             cause, (OperatorActionRequired, JoinRefused, TrustError)
         ) and not is_transient(cause)
-        sys.exit(2 if is_final else 1)
+        sys.exit(2 if is_permanent else 1)

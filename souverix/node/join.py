@@ -1,4 +1,4 @@
-"""`souverix-node join`: gets this host's certificate, completes its settings, and starts the agent."""
+"""The `souverix-node join` command, which obtains a certificate, writes the configuration and starts the agent."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ import click
 
 from souverix.agent.v1.join_pb2 import JoinTokenDetails
 from souverix.join.errors import JoinRefused, JoinUnavailable
-from souverix.join.listener import Pinned
+from souverix.join.listener import PinnedRoots
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
-from souverix.join.token import Token, given_token, token_options
-from souverix.node.enroll import tpm_options, use_tpm
+from souverix.join.token import Token, read_token_options, token_options
+from souverix.node.enroll import ensure_tpm_certificate, tpm_options
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import enroll_into, own_controller, pinned_roots
 from souverix.node.settings import load_settings, split_addresses
@@ -37,60 +37,66 @@ from souverix.v1 import enrollment_pb2
 UNIT = "souverix-node"
 UPDATES_UNIT = "souverix-updates"
 
-#: How long the started agent has to reach its controller, and the pause between two looks, in seconds.
+#: Timeout and poll interval in seconds while waiting for the new agent to connect to its controller.
 LINK_TIMEOUT_S = 60.0
-PAUSE_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
-@click.command("join", short_help="Make this host a node, with a token or its TPM.")
+@click.command("join", short_help="Join this host as a node, using a token or its TPM.")
 @token_options
 @tpm_options
-@option("--root-fingerprint HEX", "With --tpm and no token: SHA-256 of the root.", default="")
 @option(
-    "--node ID", "Id of this node. [the token's, or else the host's name; with --tpm, the list's]"
+    "--root-fingerprint HEX",
+    "SHA-256 fingerprint of the root CA, for --tpm without a token.",
+    default="",
+)
+@option(
+    "--node ID",
+    "Node ID. [default: from the token, else the host name; with --tpm, the ID registered for the TPM]",
 )
 @option(
     "--controller HOST:PORT[,…]",
-    "Where the agent dials, such as a relay. [the addresses in the token]",
+    "Controller or relay addresses for the agent to connect to. [default: from the token]",
     "controllers",
     multiple=True,
     callback=split_addresses,
 )
 @option(
     "--enrollment HOST:PORT[,…]",
-    "Enrollment listeners, such as a relay's. [those in the token]",
+    "Enrollment listener addresses of the controller or a relay. [default: from the token]",
     multiple=True,
     callback=split_addresses,
 )
 @option(
     "--config FILE",
-    "Settings of the agent. What is missing there is added; the rest stays.",
+    "Agent configuration file. Missing settings are added, and existing settings are preserved.",
     type=click.Path(path_type=Path, dir_okay=False),
     default=str(SETTINGS_DIRECTORY / "node.toml"),
 )
 @option(
     "--state-dir DIR",
-    "The state directory of the agent.",
+    "Agent state directory.",
     type=click.Path(path_type=Path, file_okay=False, resolve_path=True),
     default="/var/lib/souverix-node",
 )
 @option(
     "--pins FILE",
-    "The signers whose releases this node installs. The file is copied beside the settings. [it installs any release]",
+    "File of trusted release signers, copied next to the configuration file. [default: accept any release]",
     type=click.Path(path_type=Path, dir_okay=False),
 )
 @option(
     "--allow-updater NAME",
-    f"Let policies add applications with this updater: {', '.join(UPDATERS)}. Repeatable. [they add none]",
+    f"Allow policies to add applications with this updater: {', '.join(UPDATERS)}. Repeatable. "
+    "[default: none]",
     "updaters",
     type=click.Choice(UPDATERS),
     multiple=True,
 )
-@option("--replace", "Get a new certificate, although there is one.")
+@option("--replace", "Replace an existing certificate.")
 @option("--no-start", "Do not start the service.")
 @option(
     "--wait SECONDS",
-    "How long to wait for an answer and, if the token needs it, for approval.",
+    "How long to wait for a response, including approval if the token requires it.",
     "wait_s",
     type=click.FloatRange(min=0),
     default=600.0,
@@ -109,108 +115,120 @@ def join(
     wait_s: float,
     **options: Any,
 ) -> None:
-    """Make this host a node of the domain that TOKEN names, or that knows its TPM, and start its agent.
+    """Join this host to a domain as a node, using TOKEN or a registered TPM, and start the agent.
 
-    The private key is made here, and never leaves this host. The controller must prove its identity before it gets the
-    token. If the command was interrupted, repeat it.
+    The private key is generated locally and never leaves this host. The token is sent only after the controller's
+    identity has been verified. If the command is interrupted, run it again.
 
     \b
-    An administrator makes the token:
+    An administrator creates the token:
       souverixctl create token zone-1 --node edge-7 --out edge-7.token
     On the new host:
       souverix-node join --token-file edge-7.token
-    Without a token, if the domain lists this host's TPM (`souverixctl get join-command` prints the line):
+    Without a token, if this host's TPM is registered (`souverixctl get join-command` prints the command):
       souverix-node join --tpm --controller 192.0.2.7:7443 --enrollment 192.0.2.7:7444 --root-fingerprint HEX
-    Move the keys of a node into its TPM:
+    Switch an existing node to TPM keys:
       souverix-node join --tpm
     """
-    uses_tpm, given = tpm or tpm_device is not None, None
+    uses_tpm, join_token = tpm or tpm_device is not None, None
     if token or token_file or not uses_tpm:
-        given = given_token(token, token_file)
-        given.require(enrollment_pb2.ENROLLMENT_KIND_NODE)
+        join_token = read_token_options(token, token_file)
+        join_token.require(enrollment_pb2.ENROLLMENT_KIND_NODE)
         if root_fingerprint:
-            raise click.UsageError("the token names the root: leave out --root-fingerprint")
-    missing = _missing_settings(config, given, state_dir, options)
-    if uses_tpm and not (options["node"] or (given and given.details.name)):
-        missing.pop(
+            raise click.UsageError(
+                "--root-fingerprint cannot be used with a token, which already contains the fingerprint"
+            )
+    new_settings = _find_missing_settings(config, join_token, state_dir, options)
+    if uses_tpm and not (options["node"] or (join_token and join_token.details.name)):
+        new_settings.pop(
             "node", None
-        )  # The certificate will name it. Hosts of one image have the same name.
-    required = () if given else ("controllers", "enrollment")
-    settings = load_settings(config if config.exists() else None, missing, *required)
+        )  # Use the ID in the certificate, because hosts cloned from one image share a host name.
+    required = () if join_token else ("controllers", "enrollment")
+    settings = load_settings(config if config.exists() else None, new_settings, *required)
     files = settings.tls
     if files is None or files != TrustFiles.in_directory(files.certificate.parent):
-        raise SettingsInvalid(f"{config}: tls must name a directory")
+        raise SettingsInvalid(f"{config}: `tls` must be a directory")
     check_state_format(Path(settings.state_dir))
     pinned_signers = _read_pins(pins) if pins else None
     try:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         config.parent.mkdir(parents=True, exist_ok=True)
         directory = files.certificate.parent
-        if given is None:
+        if join_token is None:
             root = pinned_roots(directory, root_fingerprint, None) if root_fingerprint else None
-            use_tpm(tpm_device, settings, directory, root, "", replace, wait_s)
+            ensure_tpm_certificate(tpm_device, settings, directory, root, "", replace, wait_s)
         elif uses_tpm:
-            use_tpm(
-                tpm_device, settings, directory, Pinned.by(given), given.secret, replace, wait_s
+            ensure_tpm_certificate(
+                tpm_device,
+                settings,
+                directory,
+                PinnedRoots.by(join_token),
+                join_token.secret,
+                replace,
+                wait_s,
             )
-        elif replace or not _has_joined(files, given, settings.node, settings.enrollment):
-            pinned = Pinned.by(given)
+        elif replace or not _has_joined(files, join_token, settings.node, settings.enrollment):
+            pinned = PinnedRoots.by(join_token)
             asyncio.run(
                 enroll_into(
-                    directory, settings.enrollment, given.secret, settings.node, pinned, wait_s
+                    directory, settings.enrollment, join_token.secret, settings.node, pinned, wait_s
                 )
             )
         if pinned_signers is not None:
             write_durably(pins_file_of(config), pinned_signers)
             pins_file_of(config).chmod(0o644)
-        _add_settings(config, missing)
+        _add_settings(config, new_settings)
     except OSError as error:
-        raise SettingsInvalid(f"{error.filename} cannot be written: {error.strerror}") from error
+        raise SettingsInvalid(f"cannot write {error.filename}: {error.strerror}") from error
     if no_start or not start_service(UNIT, config, restart=True):
-        if not missing and is_running(Path(settings.state_dir)):
-            click.echo("its agent runs already")
+        if not new_settings and is_running(Path(settings.state_dir)):
+            click.echo("the agent is already running")
             return
         click.echo(f"start the agent with: souverix-node run --config {config}")
         if settings.use_updater_service:
-            click.echo(f"and its updates with: systemctl enable --now {UPDATES_UNIT}")
+            click.echo(f"start the updater service with: systemctl enable --now {UPDATES_UNIT}")
         return
     if options["updaters"] and settings.use_updater_service:
         start_service(UPDATES_UNIT, config, restart=True)
     _wait_until_linked(state_dir)
-    click.echo(f"{UNIT} runs, and has reached its controller")
+    click.echo(f"{UNIT} is running and connected to its controller")
 
 
 def _read_pins(file: Path) -> bytes:
-    """Returns the content of a file with usable pins. Raises SettingsInvalid."""
-    # Imported here, because the running agent has this module in its memory.
+    """Validates a pins file and returns its content. Raises SettingsInvalid."""
+    # Imported lazily to reduce the running agent's memory usage.
     from souverix.trust.evidence.pins import read_pins
 
     try:
         text = file.read_bytes()
         read_pins(text)
     except (OSError, ValueError) as error:
-        raise SettingsInvalid(f"{file} holds no usable pins: {error}") from error
+        raise SettingsInvalid(f"cannot load pins from {file}: {error}") from error
     return text
 
 
-def _missing_settings(
+def _find_missing_settings(
     config: Path, token: Token | None, state_dir: Path, options: dict[str, Any]
 ) -> dict[str, Any]:
-    """Returns the settings that the file lacks. Raises SettingsInvalid if it contradicts an option, or the token."""
+    """Returns the settings to add to the configuration file.
+
+    Raises SettingsInvalid if the file conflicts with an option or the token.
+    """
     try:
-        present = read_toml(config) if config.exists() else {}
+        existing = read_toml(config) if config.exists() else {}
     except ValueError as error:
         raise SettingsInvalid(f"{config} {error}") from error
     details = token.details if token else JoinTokenDetails()
-    stated = {
+    requested = {
         "node": options["node"] or details.name,
         "controllers": list(options["controllers"]),
         "enrollment": list(options["enrollment"]),
     }
-    for name, value in stated.items():
-        if value and present.get(name, value) != value:
+    for name, value in requested.items():
+        if value and existing.get(name, value) != value:
             raise SettingsInvalid(
-                f"{config} has {name} = {present[name]}, not {value}: remove that"
+                f"{config} sets {name} = {existing[name]}, which conflicts with {value}; remove the "
+                "setting from the file"
             )
     defaults: dict[str, Any] = {
         "node": socket.gethostname().partition(".")[0].lower(),
@@ -221,48 +239,59 @@ def _missing_settings(
     }
     if updaters := list(options["updaters"]):
         defaults["applications"] = {"updaters": updaters}
-        match present.get("applications", defaults["applications"]):
+        match existing.get("applications", defaults["applications"]):
             case {"updaters": allowed} if allowed == updaters:
                 pass
             case _:
                 raise SettingsInvalid(
-                    f"{config} has other [applications]: allow the updaters there"
+                    f"--allow-updater conflicts with [applications] in {config}; list the updaters in "
+                    "that section instead"
                 )
-        if is_service(config):  # The agent's own unit may install nothing.
+        # The agent's own systemd unit is not permitted to install software.
+        if is_service(config):
             defaults["use_updater_service"] = True
     return {
-        name: stated.get(name) or value for name, value in defaults.items() if name not in present
+        name: requested.get(name) or value
+        for name, value in defaults.items()
+        if name not in existing
     }
 
 
 def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence[str]) -> bool:
-    """Tells whether an earlier run has got a certificate that still serves. Raises SettingsInvalid for another's."""
+    """Returns whether the host already has a usable certificate. Raises SettingsInvalid if it is for another
+    identity.
+    """
     if not files.certificate.exists():
         return False
-    own, pinned = files.read(), Pinned.by(token)
-    is_same_federation = pinned.fingerprint in map(fingerprint, own.roots)
-    if not is_same_federation or (own.path, own.identity.name) != (pinned.path, node):
+    credentials, pinned = files.read(), PinnedRoots.by(token)
+    is_same_federation = pinned.fingerprint in map(fingerprint, credentials.roots)
+    if not is_same_federation or (credentials.path, credentials.identity.name) != (
+        pinned.path,
+        node,
+    ):
         raise SettingsInvalid(
-            f"this host has joined as {own.identity}, and the token is for another node, domain or federation. Add "
-            "--replace to give that certificate up"
+            f"this host has already joined as {credentials.identity}, but the token is for another node, "
+            "domain or federation; pass --replace to discard the existing certificate"
         )
-    if _is_replaced(own, enrollment):
-        click.echo(f"the authority of {node}'s certificate was replaced; the token gets a new one")
+    if _is_ca_replaced(credentials, enrollment):
+        click.echo(
+            f"the CA that issued {node}'s certificate was replaced; requesting a new certificate with the token"
+        )
         return False
-    click.echo(f"{node} has its certificate already; --replace gets a new one")
+    click.echo(f"{node} already has a certificate; pass --replace to get a new one")
     return True
 
 
-def _is_replaced(own: Credentials, enrollment: Sequence[str]) -> bool:
-    """Tells whether the controller answers, and has another authority than the one of a certificate."""
+def _is_ca_replaced(credentials: Credentials, enrollment: Sequence[str]) -> bool:
+    """Returns whether the controller is reachable and has replaced the CA that issued the certificate."""
     try:
-        return must_renew(own, asyncio.run(own_controller(enrollment, own)).bundle)
+        return must_renew(credentials, asyncio.run(own_controller(enrollment, credentials)).bundle)
     except (JoinRefused, JoinUnavailable):
-        return False  # The agent says what is wrong with the way to its controller.
+        return False  # The agent reports connection problems when it starts.
 
 
 def _add_settings(config: Path, missing: dict[str, Any]) -> None:
-    """Adds settings at the top of the file: further down they could become part of a section. Raises `OSError`."""
+    """Prepends settings to the file, because appended keys could fall into a TOML table. Raises `OSError`."""
     if missing:
         flat = dict(missing)
         flat |= {f"applications.{k}": v for k, v in flat.pop("applications", {}).items()}
@@ -277,11 +306,12 @@ def _add_settings(config: Path, missing: dict[str, Any]) -> None:
 
 
 def _wait_until_linked(state_dir: Path) -> None:
-    """Raises JoinUnavailable."""
+    """Waits for the agent to connect to its controller. Raises JoinUnavailable on timeout."""
     deadline_s = time.monotonic() + LINK_TIMEOUT_S
     while not (link := link_status(state_dir)).is_in_order:
         if time.monotonic() > deadline_s:
             raise JoinUnavailable(
-                f"this host has joined, and {UNIT} is started, but: {link.message}. See `souverix-node doctor`"
+                f"this host has joined and {UNIT} was started, but it has not connected: "
+                f"{link.message}. Run `souverix-node doctor` to diagnose"
             )
-        time.sleep(PAUSE_S)
+        time.sleep(POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Tells `status` and `doctor` where the key of a node's certificate is, and whether it works."""
+"""Reports where the node certificate's private key is stored and whether it works, for `status` and `doctor`."""
 
 from __future__ import annotations
 
@@ -11,33 +11,41 @@ from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmError
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import tpm_keys_in
 
-_ASK = "`souverix-node join --tpm` asks now, and shows the answer"
-_CURES: dict[type[TpmError], str] = {
-    TpmClearedError: f"a running agent enrolls again by itself; {_ASK}",
-    OtherTpmError: f"if the TPM was replaced, a person must approve or list the new one; {_ASK}. "
-    "If this disk is a copy, erase it",
+_JOIN_ADVICE = "run `souverix-node join --tpm` to request a certificate now and see the result"
+_REMEDIES: dict[type[TpmError], str] = {
+    TpmClearedError: f"a running agent re-enrolls automatically; {_JOIN_ADVICE}",
+    OtherTpmError: (
+        f"if the TPM was replaced, an operator must approve or register the new TPM; {_JOIN_ADVICE}. If this disk "
+        "is a clone, erase it"
+    ),
 }
-_REPAIR = "repair that, and do not clear the TPM: the agent goes on by itself when the TPM answers"
+_DEFAULT_REMEDY = "fix the TPM error without clearing the TPM; the agent resumes automatically when the TPM responds"
 
 
-def key_finding(key_file: Path) -> Finding:
-    """Loads keys that are in a TPM, and so can wait for it."""
+def diagnose_key(key_file: Path) -> Finding:
+    """Checks the private key and reports its location. Loads TPM keys, so it may block on the TPM."""
     finding = partial(Finding, CheckStep.KEYS)
     try:
         keys = tpm_keys_in(key_file, key_file.read_bytes())
     except (OSError, FilesUnusable) as error:
         return finding(
-            CheckOutcome.FAILED, f"unknown: {error}", "restore the file, or enroll again"
+            CheckOutcome.FAILED,
+            f"cannot read the key: {error}",
+            "restore the file, or enroll again",
         )
-    place = f"in the file {key_file}"
+    location = f"stored in file {key_file}"
     if keys is not None:
         try:
             keys.check()
         except TpmError as error:
-            return finding(CheckOutcome.FAILED, str(error), _CURES.get(type(error), _REPAIR))
-        place = f"in the TPM at {keys.tpm.path}, endorsement key {' or '.join(keys.endorsement_fingerprints)}"
+            return finding(
+                CheckOutcome.FAILED, str(error), _REMEDIES.get(type(error), _DEFAULT_REMEDY)
+            )
+        location = f"stored in the TPM at {keys.tpm.path}, endorsement key {' or '.join(keys.endorsement_fingerprints)}"
     if key_file.with_name(TPM_KEYS_FILE).exists():
         return finding(
-            CheckOutcome.WARNING, f"{place}; new keys in a TPM are not accepted yet", _ASK
+            CheckOutcome.WARNING,
+            f"{location}; new TPM keys are waiting to be accepted",
+            _JOIN_ADVICE,
         )
-    return finding(CheckOutcome.OK, place)
+    return finding(CheckOutcome.OK, location)

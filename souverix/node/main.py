@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from souverix.node.enroll import enroll, recover
-from souverix.node.errors import StateDirUnusable, StateUnavailable, with_exit_code
+from souverix.node.errors import StateDirUnusable, StateUnavailable, run_or_exit
 from souverix.node.join import join
 from souverix.node.link.link_status import LinkStatus
 from souverix.node.logs import set_up_logs
@@ -156,7 +156,7 @@ class Program(DeferringGroup):
 
     def invoke(self, ctx: click.Context) -> None:
         """Runs a command."""
-        with_exit_code(lambda: click.Group.invoke(self, ctx))
+        run_or_exit(lambda: click.Group.invoke(self, ctx))
 
 
 @click.group(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import timestamp
-from souverix.node.key_status import key_finding
+from souverix.node.key_status import diagnose_key
 from souverix.node.link.fences import fence_text
 from souverix.node.link.link_status import LinkStatus
 from souverix.node.link.status_socket import ask_agent, ask_key_file
@@ -97,9 +97,9 @@ def lines(status: Status) -> list[str]:
 
 def _keys(state_dir: Path) -> str:
     if key_file := ask_key_file(state_dir):
-        return key_finding(key_file).message
+        return diagnose_key(key_file).message
     joined = TrustFiles.in_directory(state_dir / "tls").key
-    return key_finding(joined).message if joined.exists() else "none known"
+    return diagnose_key(joined).message if joined.exists() else "none known"
 
 
 def _status(database: Database, row: Row) -> Status:

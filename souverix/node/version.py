@@ -5,9 +5,11 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from souverix.node.host.packages import packages_in
+from souverix.node.host.packages import find_python_packages
 
-_INSTALLED = (package for directory in sys.path for package in packages_in(Path(directory)))
+_INSTALLED = (
+    package for directory in sys.path for package in find_python_packages(Path(directory))
+)
 
 AGENT_VERSION = next(
     (each.version for each in _INSTALLED if each.name == "souverix-control-plane"), "0+unknown"

@@ -13,7 +13,7 @@ from controller.pki.key_sharing import KeySharing
 from controller.replica.writes import WriteCall, Writer
 from controller.sync.bundle.importing import BundleImporter
 from souverix.cli.exit_codes import ExitCode
-from souverix.dial.status import reason_of
+from souverix.dial.status import get_error_reason
 from souverix.v1.command_pb2 import ListCommandsRequest
 from souverix.v1.node_pb2 import BatchCreateNodesRequest, CreateNodeRequest
 from souverix.v1.signing_key_pb2 import RotateSigningKeyRequest
@@ -24,7 +24,7 @@ from tests.fleet.fleet import ROOT, Fleet
 def failure_reason(method: Any, request: Any) -> str:
     with pytest.raises(grpc.RpcError) as failure:
         method(request)
-    return reason_of(failure.value)
+    return get_error_reason(failure.value)
 
 
 def test_a_batch_whose_second_domain_cannot_be_committed(fleet: Fleet) -> None:

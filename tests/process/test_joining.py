@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from controller.install.join import wait_until_in_sync
-from souverix.join.token import given_token
+from souverix.join.token import read_token_options
 from tests import forked_programs
 from tests.process.ctl import Ctl, run_controller
 from tests.processes import free_port
@@ -27,7 +27,7 @@ def join_zone(federation: LocalFederation, token: str, *options: str) -> None:
     run_controller("join", token, "--log=sqlite", *federation.host_options("zone"), *options)
     settings = f"--config={federation.config_path('zone')}"
     federation.start_program("zone", [sys.executable, "-m", "controller.main", "run", settings])
-    asyncio.run(wait_until_in_sync(given_token(token, None), DEADLINE_S))
+    asyncio.run(wait_until_in_sync(read_token_options(token, None), DEADLINE_S))
 
 
 def test_doctor_finds_no_problem_on_hosts_that_joined_by_dns_name(tmp_path: Path) -> None:

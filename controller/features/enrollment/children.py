@@ -35,7 +35,7 @@ from federation.writes.domains import declare_child
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key
 from souverix.agent.v1 import join_pb2
-from souverix.join.child import signed
+from souverix.join.child import sign_grant
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import check_constraints, fingerprint, to_der
 from souverix.trust.errors import CertificateRefused, NameInvalid, TrustError
@@ -109,7 +109,7 @@ class ChildAdmission:
             authority = self._issuer.authority()
             chain = [record.certificate, *map(to_der, authority.certificates)]
             grant = grant_with(certificates=chain, replacement=replacement)
-            return self._issuer.signed(signed, grant, authority.key)
+            return self._issuer.signed(sign_grant, grant, authority.key)
 
         return (await self._issuer.submit(journal.submit, decide)).value
 

@@ -20,7 +20,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.cli.images.credentials import RegistryCredentials, find_credentials, tls_context
 from souverix.cli.images.source import Chunks, join_chunks
 from souverix.client.errors import BadInput, ClientError
-from souverix.dial.proxies import httpx_options, ip_of
+from souverix.dial.proxies import httpx_options, parse_ip
 
 #: Connect and read timeout.
 TIMEOUT_S = 60.0
@@ -99,7 +99,7 @@ class RegistryClient:
                 )
             yield chunk
 
-    def refusal(self, response: httpx.Response, what: str) -> ClientError:
+    def refusal(self, response: httpx.Response, description: str) -> ClientError:
         """Converts an unsuccessful response to an error. `description` identifies the requested object."""
         status = response.status_code
         match self._json(response):
@@ -107,7 +107,7 @@ class RegistryClient:
                 reason = f"{status}, {message[:200]}"
             case _:
                 reason = str(status)
-        text = f"failed to fetch {what} from {self._host}/{self._repository} ({reason})"
+        text = f"failed to fetch {description} from {self._host}/{self._repository} ({reason})"
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             auth_status = (
                 f"using the credentials for {self._login.user}"
@@ -254,7 +254,7 @@ def _origin(url: httpx.URL) -> tuple[str, bytes]:
 
 
 def _is_loopback(url: httpx.URL) -> bool:
-    address = ip_of(url.host)
+    address = parse_ip(url.host)
     return address.is_loopback if address else url.host == "localhost"
 
 

@@ -1,1 +1,1 @@
-"""`check`, `doctor` and `support-bundle` of an agent or a relay."""
+"""The `check`, `doctor` and `support-bundle` commands for agents and relays."""

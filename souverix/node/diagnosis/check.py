@@ -1,4 +1,4 @@
-"""Loads what an agent or a relay loads when it starts. It changes nothing, and works while one runs."""
+"""Validates everything that an agent or relay loads at startup. Read-only, and safe to use while the service runs."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ from souverix.trust.identity import Kind
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """The agent or the relay of this host, as far as it is known without valid settings."""
+    """The agent or relay installed on this host. It can be located even if its configuration is invalid."""
 
     file: Path | None
-    #: Those of the command line, which override the file.
+    #: Command-line options, which override the configuration file.
     options: Mapping[str, Any]
     is_relay: bool
     state_dir: Path
@@ -44,7 +44,10 @@ class Installation:
 
     @classmethod
     def find(cls, file: Path | None, options: Mapping[str, Any]) -> Installation:
-        """A file with `listen` is that of a relay. The default state directory is that of the package's unit."""
+        """Locates the installation. A configuration file that sets `listen` belongs to a relay.
+
+        The state directory defaults to the one used by the packaged systemd unit.
+        """
         table: dict[str, Any] = {}
         with contextlib.suppress(ValueError):
             table = read_toml(file) if file else {}
@@ -55,28 +58,28 @@ class Installation:
         return cls(file, {**options, "state_dir": str(state_dir)}, is_relay, state_dir, service)
 
     def settings(self) -> Settings:
-        """Raises SettingsInvalid."""
+        """Loads and validates the configuration. Raises SettingsInvalid."""
         if self.is_relay:
             return load_settings(self.file, self.options, *RELAY_REQUIRES)
         return load_settings(self.file, self.options, *AGENT_REQUIRES)
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
-    """What the program would run with."""
+class LoadedInstallation:
+    """The configuration and credentials that the service would start with."""
 
     settings: Settings
     certificate: AgentCertificate | None
-    #: The public key by which the agent proves itself. Empty: it will make one.
+    #: The agent's public key. Empty if the agent has not generated a key yet.
     agent_key: bytes
 
 
-def load(installation: Installation) -> Loaded:
-    """Raises OperatorActionRequired and StateUnavailable, as the start would."""
+def load_installation(installation: Installation) -> LoadedInstallation:
+    """Runs the startup checks. Raises OperatorActionRequired or StateUnavailable if startup would fail."""
     settings, path = installation.settings(), installation.state_dir
     if problem := explain_unwritable(path):
-        raise StateDirUnusable(f"cannot use {path} as state directory: {problem}")
-    keys = _agent_keys(path)
+        raise StateDirUnusable(f"cannot use state directory {path}: {problem}")
+    keys = _read_agent_keys(path)
     node = node_of(settings, list(keys))
     check_owner(path, list(keys), node)
     certificate = None
@@ -85,52 +88,57 @@ def load(installation: Installation) -> Loaded:
         certificate = certificate_of(settings.tls, node, kinds)
     for setting, address in listeners_of(settings).items():
         if problem := explain_unbindable(address):
-            raise SettingsInvalid(f"{setting} {address} cannot be bound: {problem}")
+            raise SettingsInvalid(f"{setting}: cannot listen on {address}: {problem}")
     try:
         import_exporters(settings.telemetry)
     except TelemetryUnavailable as error:
         raise SettingsInvalid(str(error)) from error
-    return Loaded(replace(settings, node=node), certificate, keys.get(node, b""))
+    return LoadedInstallation(replace(settings, node=node), certificate, keys.get(node, b""))
 
 
-def warnings_about(settings: Settings) -> Iterator[Finding]:
-    """Yields what would not stop the start, but fail later."""
+def find_config_warnings(settings: Settings) -> Iterator[Finding]:
+    """Yields warnings about problems that do not prevent startup but will cause failures later."""
     hooks = settings.decommissioning
     programs = {
         **{
-            f"components.{name}.updater": each.program for name, each in settings.components.items()
+            f"components.{name}.updater": component.program
+            for name, component in settings.components.items()
         },
         **{
-            f"components.{name}.before_change": each.before_change
-            for name, each in settings.components.items()
+            f"components.{name}.before_change": component.before_change
+            for name, component in settings.components.items()
         },
-        **{f"scripts.{name}": each for name, each in settings.scripts.items()},
+        **{f"scripts.{name}": script for name, script in settings.scripts.items()},
         "decommissioning.move_workload": hooks.move_workload,
         "decommissioning.export_data": hooks.export_data,
         "decommissioning.wipe_data": hooks.wipe_data,
     }
     for setting, program in programs.items():
         if program and not os.access(program, os.X_OK, effective_ids=True):
-            message = f"{setting}: {program} is missing, or not executable"
+            message = f"{setting}: {program} is missing or not executable"
             yield Finding(
-                CheckStep.SETTINGS, CheckOutcome.WARNING, message, "install it, or correct the path"
+                CheckStep.SETTINGS,
+                CheckOutcome.WARNING,
+                message,
+                "install the executable or correct the path",
             )
-    if settings.applications.updaters and (problem := _why_no_applications(settings)):
-        message = f"applications.directory: no application can be added: {problem}"
-        cure = (
-            "name a directory that only the updating process can write, or set use_updater_service"
-        )
-        yield Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, cure)
+    if settings.applications.updaters and (problem := _find_applications_problem(settings)):
+        message = f"applications.directory: cannot install applications: {problem}"
+        remedy = "use a directory that is writable only by the user that runs updates, or set use_updater_service"
+        yield Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, remedy)
     if settings.tls is not None and (
         problem := explain_unwritable(settings.tls.certificate.parent)
     ):
-        message = f"tls: the certificate cannot be renewed: {problem}"
+        message = f"tls: cannot renew the certificate: {problem}"
         yield Finding(
-            CheckStep.SETTINGS, CheckOutcome.WARNING, message, "give the directory to that user"
+            CheckStep.SETTINGS,
+            CheckOutcome.WARNING,
+            message,
+            "make the service user the owner of the directory",
         )
 
 
-def _why_no_applications(settings: Settings) -> str:
+def _find_applications_problem(settings: Settings) -> str:
     directory = Path(settings.applications.directory)
     existing = next(filter(os.path.exists, (directory, *directory.parents)))
     if settings.use_updater_service:
@@ -138,8 +146,8 @@ def _why_no_applications(settings: Settings) -> str:
     return explain_unwritable(directory) or why_unprotected(existing, os.geteuid())
 
 
-def _agent_keys(state_dir: Path) -> dict[str, bytes]:
-    """Returns the public keys of the nodes in a state directory. Raises StateDirUnusable, StateUnavailable."""
+def _read_agent_keys(state_dir: Path) -> dict[str, bytes]:
+    """Returns the public agent key of each node in a state directory. Raises StateDirUnusable, StateUnavailable."""
     if not (state_dir / "agent.db").exists():
         return {}
     with contextlib.closing(open_to_read(state_dir)) as database:

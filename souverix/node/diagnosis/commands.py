@@ -1,4 +1,4 @@
-"""The commands `check`, `doctor` and `support-bundle` of `souverix-node`."""
+"""The `souverix-node check`, `doctor` and `support-bundle` commands."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from souverix.diagnosis.options import bundle_options, doctor_options, show_and_
 from souverix.diagnosis.redaction import WITHHELD, Redaction
 from souverix.diagnosis.service import SETTINGS_DIRECTORY
 from souverix.diagnosis.support_bundle import read_redacted_settings, write_bundle
-from souverix.node.diagnosis.check import Installation, load, warnings_about
-from souverix.node.diagnosis.doctor import examine
-from souverix.node.diagnosis.pins import warnings_about_pins
+from souverix.node.diagnosis.check import Installation, find_config_warnings, load_installation
+from souverix.node.diagnosis.doctor import diagnose
+from souverix.node.diagnosis.pins import find_pin_warnings
 from souverix.node.errors import AgentError, SettingsInvalid
 from souverix.node.settings import Settings, split_addresses
 from souverix.node.status import read_status
@@ -25,11 +25,11 @@ from souverix.trust.errors import TrustError
 
 DEFAULT_FILE = SETTINGS_DIRECTORY / "node.toml"
 
-#: The unit that updates components, if the agent does not do it itself.
+#: The updater service's systemd unit, used when the agent does not update components itself.
 UPDATES_UNIT = "souverix-updates.service"
 
-#: The field of a log line that quotes an updater, a script, a hook or a local program, up to the end of the line. These
-#: can print the node's secret values, also earlier ones that nobody knows any more.
+#: Matches a log field that quotes output from an updater, script, hook or local process, through the end of the line.
+#: That output can contain secrets, including old values that can no longer be redacted by value.
 _QUOTED_OUTPUT = re.compile(
     r"( (?:update|inspect_failed|desired_state_not_applied|command_finished|step_postponed|wipe_failed"
     r"|event_write_failed) .*?\b(?:reason|cause|error|text)=).*"
@@ -38,56 +38,60 @@ _QUOTED_OUTPUT = re.compile(
 _installation_options = combined(
     option(
         "--config FILE",
-        f"Settings file of the agent, or of a relay. [{DEFAULT_FILE}, unless --controller is given]",
+        f"Agent or relay configuration file. [default: {DEFAULT_FILE}, unless --controller is set]",
         type=click.Path(path_type=Path),
     ),
-    option("--node ID", "As for `run`."),
+    option("--node ID", "Node ID."),
     option(
         "--controller HOST:PORT[,…]",
-        "As for `run`.",
+        "Controller or relay addresses.",
         "controllers",
         multiple=True,
         callback=split_addresses,
     ),
-    option("--tls DIR", "As for `run`."),
-    option("--state-dir DIR", "As for `run`. [that of the package's service]"),
+    option("--tls DIR", "Directory that contains identity.pem and roots.pem."),
+    option("--state-dir DIR", "State directory. [default: the packaged service's state directory]"),
 )
 
 
-def _installation(config: Path | None, options: dict[str, Any]) -> Installation:
+def _find_installation(config: Path | None, options: dict[str, Any]) -> Installation:
     return Installation.find(config or (None if options["controllers"] else DEFAULT_FILE), options)
 
 
 @click.command("check")
 @_installation_options
 def check_command(config: Path | None, **options: Any) -> None:
-    """Load the settings and their files as a start would, and say what is wrong.
+    """Validate the configuration and the files that it references.
 
-    It changes nothing. Run by root, it has the rights of the service's user. It fails with the exit code of a start.
+    This command changes nothing. When run as root, it checks with the service user's permissions. On failure, it exits
+    with the same code as a failed startup.
     """
-    installation = _installation(config, options)
+    installation = _find_installation(config, options)
     with installation.service.as_user() as user:
-        settings = load(installation).settings
-        for each in (*warnings_about(settings), *warnings_about_pins(installation.file, settings)):
-            click.echo(f"warning: {each.message}; {each.cure}", err=True)
+        settings = load_installation(installation).settings
+        for warning in (
+            *find_config_warnings(settings),
+            *find_pin_warnings(installation.file, settings),
+        ):
+            click.echo(f"warning: {warning.message}; {warning.cure}", err=True)
     kind = "relay" if installation.is_relay else "node"
-    click.echo(f"{kind} {settings.node}, loaded as user {user}")
+    click.echo(f"configuration of {kind} {settings.node} is valid (checked as user {user})")
 
 
 @click.command("doctor")
 @_installation_options
 @doctor_options
 def doctor_command(config: Path | None, timeout_s: float, as_json: bool, **options: Any) -> None:
-    """Go along the path to the controller, and name the first thing that is wrong, with its cure.
+    """Diagnose the connection to the controller and suggest a fix for the first problem found.
 
-    The steps are settings, name, route, proxy, TLS, clock, identity, role, and the running agent, which is not
-    disturbed. Exit code 1: a step has failed.
+    Checks the configuration, DNS, routing, proxy, TLS, clock, identity, role and running agent, without disrupting the
+    agent. Exits with code 1 if a check fails.
 
     \b
       souverix-node doctor
       souverix-node doctor --config /etc/souverix/relay.toml
     """
-    show_and_exit(examine(_installation(config, options), timeout_s), as_json)
+    show_and_exit(diagnose(_find_installation(config, options), timeout_s), as_json)
 
 
 @click.command("support-bundle")
@@ -96,12 +100,12 @@ def doctor_command(config: Path | None, timeout_s: float, as_json: bool, **optio
 def bundle_command(
     config: Path | None, out: Path | None, logs: list[str], timeout_s: float, **options: Any
 ) -> None:
-    """Write settings, status, the result of `doctor`, logs and versions to one file, without secrets.
+    """Collect the configuration, status, `doctor` results, logs and versions in an archive, with secrets redacted.
 
     \b
       souverix-node support-bundle --out edge-7.tar.gz
     """
-    installation = _installation(config, options)
+    installation = _find_installation(config, options)
     redaction, service = Redaction(_QUOTED_OUTPUT), installation.service
     redaction.add_environment(service.environment)
     redaction.add_files([installation.state_dir / KEY_FILE])
@@ -111,23 +115,23 @@ def bundle_command(
         redaction.add_files([settings.tls.key] if settings.tls else [])
         units += [UPDATES_UNIT] if units and settings.use_updater_service else []
     try:
-        written = write_bundle(
+        bundle_path = write_bundle(
             out,
             redaction,
             settings=read_redacted_settings(installation.file, Settings, redaction)
             if installation.file
             else {},
-            status=_status(installation),
-            findings=examine(installation, timeout_s),
+            status=_read_redacted_status(installation),
+            findings=diagnose(installation, timeout_s),
             logs=[*units, *logs],
         )
     except OSError as error:
         raise click.ClickException(str(error)) from error
-    click.echo(written)
+    click.echo(bundle_path)
 
 
-def _status(installation: Installation) -> object:
-    """Returns the status without the results of commands, which quote scripts and updaters."""
+def _read_redacted_status(installation: Installation) -> object:
+    """Returns the agent status without command results, which may contain script and updater output."""
     try:
         with installation.service.as_user():
             nodes = read_status(installation.state_dir)

@@ -1,4 +1,4 @@
-"""Finds out why an agent or a relay does not reach its controller."""
+"""Diagnoses why an agent or relay cannot reach its controller."""
 
 from __future__ import annotations
 
@@ -10,56 +10,75 @@ from functools import partial
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding, first_failure
 from souverix.diagnosis.steps import Answer, Destination
 from souverix.diagnosis.walk import as_warnings, check_link_role, diagnose_destination
-from souverix.node.diagnosis.check import Installation, Loaded, load, warnings_about
-from souverix.node.diagnosis.pins import warnings_about_pins
+from souverix.node.diagnosis.check import (
+    Installation,
+    LoadedInstallation,
+    find_config_warnings,
+    load_installation,
+)
+from souverix.node.diagnosis.pins import find_pin_warnings
 from souverix.node.errors import OperatorActionRequired, StateUnavailable
-from souverix.node.key_status import key_finding
+from souverix.node.key_status import diagnose_key
 from souverix.node.link.addresses import AddressBook
 from souverix.node.status import is_running, link_status
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import FilesUnusable
 
-_RENEWAL = (
-    "run `souverix-node recover`; if that is refused, enroll this machine again with a new token"
+_RENEWAL_ADVICE = (
+    "run `souverix-node recover`; if recovery is rejected, re-enroll this machine with a new token"
 )
 
 
-def examine(installation: Installation, timeout_s: float) -> list[Finding]:
-    """Returns the findings about the settings, the path to each address, and the running program."""
+def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
+    """Checks the configuration, the network path to each address and the running service, and returns the findings."""
     with installation.service.as_user() as user:
         try:
-            loaded = load(installation)
+            loaded = load_installation(installation)
         except (OperatorActionRequired, StateUnavailable) as error:
-            cure = f"correct the settings, or give user {user} access to the file"
+            remedy = f"fix the configuration, or give user {user} access to the file"
             if isinstance(error.__cause__, FilesUnusable):
-                cure += "; a new machine gets its certificate by a token: souverix-node join"
-            return [Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), cure)]
+                remedy += (
+                    "; on a new machine, run `souverix-node join` with a token to get a certificate"
+                )
+            return [Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), remedy)]
         settings = loaded.settings
         findings = [
-            Finding(CheckStep.SETTINGS, CheckOutcome.OK, f"{settings.node}, loaded as user {user}"),
-            *warnings_about(settings),
-            *warnings_about_pins(installation.file, settings),
+            Finding(
+                CheckStep.SETTINGS,
+                CheckOutcome.OK,
+                f"configuration of {settings.node} is valid (checked as user {user})",
+            ),
+            *find_config_warnings(settings),
+            *find_pin_warnings(installation.file, settings),
         ]
         if settings.tls is not None:
-            findings.append(key_finding(settings.tls.key))
+            findings.append(diagnose_key(settings.tls.key))
             if findings[-1].outcome is CheckOutcome.FAILED:
-                return [*findings, _running_program(installation)]  # each handshake would fail
-    test = partial(
+                # Every TLS handshake would fail.
+                return [*findings, _check_running_service(installation)]
+    probe = partial(
         diagnose_destination, environment=installation.service.environment, timeout_s=timeout_s
     )
     with ThreadPoolExecutor() as pool:
-        to_controller, *to_enrollment = pool.map(test, _destinations(installation, loaded))
-    failure = first_failure(to_controller)
+        controller_findings, *enrollment_findings = pool.map(
+            probe, _list_destinations(installation, loaded)
+        )
+    failure = first_failure(controller_findings)
     if settings.connect_interval_s and failure is not None and failure.is_of_network:
-        cure = f"if the uplink is off between visits, switch it on and repeat; otherwise {failure.cure}"
-        to_controller[to_controller.index(failure)] = replace(failure, cure=cure)
-    findings += to_controller
-    findings += as_warnings(finding for each in to_enrollment for finding in each)
-    return [*findings, _running_program(installation)]
+        remedy = (
+            "if the uplink is powered off between scheduled connections, turn it on and retry; otherwise "
+            f"{failure.cure}"
+        )
+        controller_findings[controller_findings.index(failure)] = replace(failure, cure=remedy)
+    findings += controller_findings
+    findings += as_warnings(finding for group in enrollment_findings for finding in group)
+    return [*findings, _check_running_service(installation)]
 
 
-def _destinations(installation: Installation, loaded: Loaded) -> Iterator[Destination]:
-    """Yields the listeners for the link, and then those for enrollment."""
+def _list_destinations(
+    installation: Installation, loaded: LoadedInstallation
+) -> Iterator[Destination]:
+    """Yields the destinations to test: first the controller, then its enrollment listener."""
     book, certificate, tls = AddressBook(loaded.settings), loaded.certificate, None
     if certificate is not None:
         tls = certificate.to_controller() if installation.is_relay else certificate.agent_tls()
@@ -68,44 +87,48 @@ def _destinations(installation: Installation, loaded: Loaded) -> Iterator[Destin
         setting="controllers",
         addresses=tuple(book.controllers),
         tls=tls,
-        renewal=_RENEWAL,
+        renewal=_RENEWAL_ADVICE,
         check_role=partial(_check_role, loaded),
     )
     if certificate is not None and book.enrollment:
-        own = certificate.to_controller()
+        controller_tls = certificate.to_controller()
         yield Destination(
             name="enrollment listener",
             setting="enrollment",
             addresses=tuple(book.enrollment),
-            tls=ClientTls(own.roots_pem, own.server_name),
-            renewal=_RENEWAL,
+            tls=ClientTls(controller_tls.roots_pem, controller_tls.server_name),
+            renewal=_RENEWAL_ADVICE,
         )
 
 
-def _check_role(loaded: Loaded, answer: Answer) -> Finding:
+def _check_role(loaded: LoadedInstallation, answer: Answer) -> Finding:
     if answer.link.agent_key not in (b"", loaded.agent_key):
         node = loaded.settings.node
         return Finding(
             CheckStep.ROLE,
             CheckOutcome.FAILED,
-            f"the controller has pinned another agent key of {node} than the one in the state directory",
-            f"if the state directory was lost: souverixctl delete agent-key {node} --reason TEXT; "
-            f"if another machine is {node}, "
-            "give this one another id",
+            "the agent key in the state directory does not match the key that the controller has "
+            f"pinned for {node}",
+            f"if the state directory was lost, run `souverixctl delete agent-key {node} --reason "
+            f"TEXT`; if another machine is using the ID {node}, give this machine a different ID",
         )
-    return check_link_role(answer, "do what the message says")
+    return check_link_role(answer, "resolve the error reported by the controller")
 
 
-def _running_program(installation: Installation) -> Finding:
-    """The running program may have older settings than the file, or be refused for a cause that only a link shows."""
+def _check_running_service(installation: Installation) -> Finding:
+    """Checks the running service, which may use an outdated configuration or fail only on a real link."""
     subject = "relay" if installation.is_relay else "agent"
     unit, state_dir = installation.service.unit, installation.state_dir
     if not is_running(state_dir):
-        cure = f"systemctl enable --now {unit}; journalctl --unit {unit}" if unit else "start it"
-        message = f"no {subject} runs with {state_dir}"
-        return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, cure, subject)
-    is_in_order, message = link_status(state_dir)
-    if is_in_order:
+        remedy = (
+            f"systemctl enable --now {unit}; journalctl --unit {unit}"
+            if unit
+            else f"start the {subject}"
+        )
+        message = f"no {subject} is running with state directory {state_dir}"
+        return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy, subject)
+    is_healthy, message = link_status(state_dir)
+    if is_healthy:
         return Finding(CheckStep.SERVICE, CheckOutcome.OK, message, subject=subject)
-    cure = "it tries again by itself; restart it if it hangs, or if its settings have changed since its start"
-    return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, cure, subject)
+    remedy = "the service retries automatically; restart it if it is stuck or its configuration has changed"
+    return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy, subject)

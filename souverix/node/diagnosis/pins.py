@@ -1,4 +1,4 @@
-"""Checks the pins of a node: the owner's file, and what the updating process says of it."""
+"""Checks a node's signer pins: the pins file itself, and any problems that the updater service has recorded."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from souverix.node.updates.records import Record, read_record
 from souverix.trust.evidence.pins import read_pins
 
 
-def warnings_about_pins(settings_file: Path | None, settings: Settings) -> Iterator[Finding]:
-    """Yields why the pins are unusable, and what they leave open. They never stop the agent's start."""
+def find_pin_warnings(settings_file: Path | None, settings: Settings) -> Iterator[Finding]:
+    """Yields warnings about invalid pins and components without a pinned signer. Neither prevents startup."""
     if settings_file is None or not os.path.lexists(file := pins_file_of(settings_file)):
         return
     try:
@@ -24,20 +24,23 @@ def warnings_about_pins(settings_file: Path | None, settings: Settings) -> Itera
         if settings.use_updater_service and (problem := why_unprotected(file)):
             raise ValueError(problem)
     except (OSError, ValueError) as error:
-        message = f"{file} is unusable, so no release is installed: {error}"
-        yield _warning(message, "correct it; it must belong to root, and have the mode 0644")
+        message = f"cannot use {file}, so all releases will be rejected: {error}"
+        yield _warning(message, "fix the file; it must be owned by root and have mode 0644")
         return
     for name in settings.components:
         if not pins.covers(name):
-            message = f"{file} has no signer for the component {name}, so any release is installed"
-            yield _warning(message, "add it to the components of a signer")
-        elif problem := _reported_problem(Path(settings.state_dir), name):
+            message = (
+                f"{file} has no signer for component {name}, so its releases are installed without "
+                "signature verification"
+            )
+            yield _warning(message, "add the component to a signer's `components` list")
+        elif problem := _read_reported_problem(Path(settings.state_dir), name):
             yield _warning(
-                f"{name} gets no release: {problem}", "see docs/security/supply-chain.md"
+                f"cannot install releases of {name}: {problem}", "see docs/security/supply-chain.md"
             )
 
 
-def _reported_problem(state_dir: Path, component: str) -> str:
+def _read_reported_problem(state_dir: Path, component: str) -> str:
     with contextlib.suppress(OSError, ValueError):
         record = read_record(state_dir / COMPONENTS_DIRECTORY / component, Record)
         if record is not None and record.verification is not None:
@@ -45,5 +48,5 @@ def _reported_problem(state_dir: Path, component: str) -> str:
     return ""
 
 
-def _warning(message: str, cure: str) -> Finding:
-    return Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, cure)
+def _warning(message: str, remedy: str) -> Finding:
+    return Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, remedy)

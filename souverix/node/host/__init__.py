@@ -1,1 +1,1 @@
-"""What an agent reads of its host, and how it erases it."""
+"""Host inspection and secure file erasure."""

@@ -1,4 +1,4 @@
-"""Deletes files so that their content is hard to restore."""
+"""Deletes files so that their content is hard to recover."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _BLOCK_BYTES: Final = 1024 * 1024
 
 
 def erase(path: Path) -> None:
-    """Overwrites a file, or all files in a directory, and deletes it. Does not follow links. Raises OSError.
+    """Overwrites and deletes a file or directory tree, without following symlinks. Raises OSError.
 
-    On flash memory, and where the file system copies on write, old blocks can stay. There, a full disk can refuse to
-    overwrite. Then the file is only deleted.
+    Old blocks may survive on flash storage and copy-on-write file systems. If overwriting fails, for example on a full
+    copy-on-write file system, the file is still deleted.
     """
     is_directory = path.is_dir() and not path.is_symlink()
     for file in path.rglob("*") if is_directory else [path]:
@@ -30,13 +30,13 @@ def erase(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
-    with contextlib.suppress(FileNotFoundError):  # Its directory was erased before.
+    with contextlib.suppress(FileNotFoundError):  # The parent may already be erased.
         sync_directory(path.parent)
 
 
 @contextlib.contextmanager
-def overwriting(file: Path) -> Iterator[None]:
-    """Overwrites the content of a regular file after the block, if the block has taken its last name away."""
+def overwrite_if_unlinked(file: Path) -> Iterator[None]:
+    """Overwrites a regular file's content on exit if the `with` block removed its last hard link."""
     try:
         descriptor = os.open(file, os.O_PATH | os.O_NOFOLLOW)
     except FileNotFoundError:
@@ -44,30 +44,30 @@ def overwriting(file: Path) -> Iterator[None]:
         return
     try:
         yield
-        found = os.fstat(descriptor)
-        if stat.S_ISREG(found.st_mode) and not found.st_nlink:
+        file_stat = os.fstat(descriptor)
+        if stat.S_ISREG(file_stat.st_mode) and not file_stat.st_nlink:
             with contextlib.suppress(OSError):
                 _overwrite(Path(f"/proc/self/fd/{descriptor}"))
     finally:
         os.close(descriptor)
 
 
-def replace_by_link(file: Path, to: Path) -> None:
-    """Makes a file a link, in one durable step, and overwrites what it held. Raises OSError."""
-    if file.is_symlink() and file.readlink() == to:
+def replace_with_symlink(file: Path, target: Path) -> None:
+    """Atomically and durably replaces a file with a symlink, and overwrites the old content. Raises OSError."""
+    if file.is_symlink() and file.readlink() == target:
         return
-    draft = file.with_name(f".{file.name}.link")
-    draft.unlink(missing_ok=True)
-    draft.symlink_to(to)
-    with overwriting(file):
-        draft.replace(file)
+    temp_link = file.with_name(f".{file.name}.link")
+    temp_link.unlink(missing_ok=True)
+    temp_link.symlink_to(target)
+    with overwrite_if_unlinked(file):
+        temp_link.replace(file)
         sync_directory(file.parent)
 
 
 def _overwrite(file: Path) -> None:
-    left_bytes = file.stat().st_size
-    with file.open("r+b") as opened:
-        while left_bytes > 0:
-            left_bytes -= opened.write(bytes(min(left_bytes, _BLOCK_BYTES)))
-        opened.flush()
-        os.fsync(opened.fileno())
+    remaining_bytes = file.stat().st_size
+    with file.open("r+b") as stream:
+        while remaining_bytes > 0:
+            remaining_bytes -= stream.write(bytes(min(remaining_bytes, _BLOCK_BYTES)))
+        stream.flush()
+        os.fsync(stream.fileno())

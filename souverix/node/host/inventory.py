@@ -1,6 +1,6 @@
-"""The inventory of a host: the interface to the platform, and the assessment of what was found.
+"""Host inventory: the platform interface, change detection and health evaluation.
 
-LinuxHost and simulated hosts implement the Host protocol. This module also decides which changes are worth a report.
+LinuxHost and the simulated hosts implement the Host protocol.
 """
 
 from __future__ import annotations
@@ -12,52 +12,54 @@ from typing import Protocol
 
 from souverix.node.clock import timestamp
 from souverix.node.host.measurements import Register
-from souverix.node.host.packages import Blob, Packages, packages_value
-from souverix.node.host.sbom import sbom_value
+from souverix.node.host.packages import Blob, Packages, build_packages_blob
+from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
 FREE_SPACE_STEPS = 20
-"""Free space counts as changed when it crosses a twentieth of the capacity, because it changes all the time."""
+"""Free space changes constantly, so it triggers a report only when it crosses a multiple of 5% of capacity."""
 
-NEARLY_FULL = 0.05
+MIN_FREE_FRACTION = 0.05
 """Fraction of a file system that must be free for the node to be healthy."""
 
 
 class Host(Protocol):
-    """The platform that a node runs on. Called in its own thread; may block on the disk, never on the network."""
+    """The platform that a node runs on. Methods run in a worker thread and may block on disk I/O, but not the
+    network.
+    """
 
     def inventory(self) -> observation_pb2.Inventory:
-        """The host as it is now, without time and blobs. Values that cannot be read are absent."""
+        """Returns the current inventory without a timestamp or blobs. Unreadable values are left unset."""
         ...
 
     def packages(self) -> Packages:
-        """The installed packages, sorted."""
+        """Returns the installed packages, sorted."""
         ...
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
-        """The hardware as the firmware describes it, or None."""
+        """Returns the hardware identity reported by the firmware, or None."""
         ...
 
     def runtime(self) -> node_pb2.RuntimeState:
-        """What the host measures of itself, without its health. Unknown values are absent. Called in the event loop."""
+        """Returns runtime metrics, excluding health. Unknown values are left unset. Runs on the event loop."""
         ...
 
     def registers(self) -> list[Register]:
-        """Measurements of the platform and of the agent's own program."""
+        """Returns integrity measurements of the platform and the agent's code."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
-    """An inventory as it is reported, with the chunks of the blobs that it names, by digest."""
+class ObservedInventory:
+    """An inventory ready to be reported, and the chunks of its blobs keyed by digest."""
 
     inventory: observation_pb2.Inventory
     chunks: dict[str, bytes]
     package_count: int
 
 
-def observe(host: Host, now_us: int) -> Observed:
-    """Inspect the host. Blocks on the disk."""
+def observe(host: Host, now_us: int) -> ObservedInventory:
+    """Collects the host's inventory and packages. Blocks on disk I/O."""
     inventory = host.inventory()
     inventory.observe_time.CopyFrom(timestamp(now_us))
     if hardware := host.hardware():
@@ -66,40 +68,45 @@ def observe(host: Host, now_us: int) -> Observed:
     chunks: dict[str, bytes] = {}
     package_count = len(packages.debian) + len(packages.python)
     if package_count:
-        for value in _package_values(packages, inventory.os.SerializeToString(deterministic=True)):
-            inventory.blobs.append(value.reference)
-            chunks |= value.chunks
-    return Observed(inventory, chunks, package_count)
+        for blob in _build_package_blobs(
+            packages, inventory.os.SerializeToString(deterministic=True)
+        ):
+            inventory.blobs.append(blob.reference)
+            chunks |= blob.chunks
+    return ObservedInventory(inventory, chunks, package_count)
 
 
 @lru_cache(maxsize=1)
-def _package_values(packages: Packages, os: bytes) -> list[Blob]:
-    """The package list and the SBOM. The last ones are kept: packages change rarely, and 800 of them take 0.1 s."""
+def _build_package_blobs(packages: Packages, os: bytes) -> list[Blob]:
+    """Builds the package list and SBOM blobs. Cached, because packages rarely change and 800 packages take 0.1 s."""
     operating_system = observation_pb2.OperatingSystem.FromString(os)
-    values = packages_value(packages), sbom_value(packages, operating_system)
-    return [value for value in values if value is not None]
+    blobs = build_packages_blob(packages), build_sbom_blob(packages, operating_system)
+    return [blob for blob in blobs if blob is not None]
 
 
 def change_digest(inventory: observation_pb2.Inventory) -> bytes:
-    """A digest that differs when two inventories differ in a way worth a report."""
-    essential = observation_pb2.Inventory()
-    essential.CopyFrom(inventory)
-    essential.ClearField("observe_time")
-    for filesystem in essential.filesystems:
+    """Returns a digest that changes only when the inventory changes enough to be reported."""
+    normalized = observation_pb2.Inventory()
+    normalized.CopyFrom(inventory)
+    normalized.ClearField("observe_time")
+    for filesystem in normalized.filesystems:
         if filesystem.capacity_bytes:
             step = filesystem.available_bytes * FREE_SPACE_STEPS // filesystem.capacity_bytes
             filesystem.available_bytes = step
-    return hashlib.sha256(essential.SerializeToString(deterministic=True)).digest()
+    return hashlib.sha256(normalized.SerializeToString(deterministic=True)).digest()
 
 
 def evaluate_health(inventory: observation_pb2.Inventory) -> tuple[node_pb2.RuntimeHealth, str]:
-    """The node's health, derived from its host, and the reason if it is not OK."""
-    full = [
+    """Returns the node's health based on free disk space, and the reason if it is degraded."""
+    full_mounts = [
         filesystem.mount_point
         for filesystem in inventory.filesystems
         if filesystem.HasField("available_bytes")
-        and filesystem.available_bytes < filesystem.capacity_bytes * NEARLY_FULL
+        and filesystem.available_bytes < filesystem.capacity_bytes * MIN_FREE_FRACTION
     ]
-    if full:
-        return node_pb2.RUNTIME_HEALTH_DEGRADED, f"nearly full: {', '.join(full)}"
+    if full_mounts:
+        return (
+            node_pb2.RUNTIME_HEALTH_DEGRADED,
+            f"file system nearly full: {', '.join(full_mounts)}",
+        )
     return node_pb2.RUNTIME_HEALTH_OK, ""

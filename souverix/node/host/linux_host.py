@@ -1,7 +1,7 @@
-"""Reads a Linux host: /proc, /sys, /etc and dpkg's status. Implements the Host protocol.
+"""Implements the Host protocol for Linux by reading /proc, /sys, /etc and the dpkg status file.
 
-It must never fail because a file is missing, unreadable or malformed: values that cannot be read are absent. Tests set
-`root` to another directory.
+A missing, unreadable or malformed file must never cause an error; the affected values are left unset. Tests point
+`root` at a fake file system tree.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.node.clock import duration
-from souverix.node.host.measurements import Register, file_part, program_register, text_part
+from souverix.node.host.measurements import Register, measure_agent_code, measure_file, measure_text
 from souverix.node.host.packages import (
     DebianPackage,
     Packages,
@@ -28,18 +28,18 @@ from souverix.node.host.packages import (
 from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
 SECTOR_BYTES = 512
-"""Unit of /sys/block/*/size, whatever the sector size of the device."""
+"""Unit of /sys/block/*/size, regardless of the device's sector size."""
 
 POOLED_TYPES = frozenset({"zfs", "btrfs", "bcachefs"})
 """File systems whose source is the name of a pool, not a device."""
 
 READ_ONLY_IMAGES = frozenset({"squashfs", "iso9660", "erofs"})
-"""Images of installed software. They are always full, and are not the host's storage."""
+"""Read-only image file systems. They are always full, so they are excluded from the inventory."""
 
 PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel", "0x1a03": "ASPEED"}
 
 PROGRAM_ROOT = Path(__file__).resolve().parents[3]
-"""Directory of the agent's packages."""
+"""The directory that contains the agent's Python packages."""
 
 _OCTAL = re.compile(r"\\([0-7]{3})")
 _CARD = re.compile(r"card\d+")
@@ -52,7 +52,7 @@ class LinuxHost:
         self._root = root
 
     def inventory(self) -> observation_pb2.Inventory:
-        """The host as it is now."""
+        """Returns the current inventory."""
         boot_s = self._value("proc/stat", "btime ")
         kernel = f"{self._text('proc/sys/kernel/ostype')} {self._text('proc/sys/kernel/osrelease')}"
         return observation_pb2.Inventory(
@@ -70,17 +70,19 @@ class LinuxHost:
         )
 
     def packages(self) -> Packages:
-        """Debian packages from dpkg's status, Python distributions from this interpreter's path, and its own pins."""
+        """Returns the installed Debian packages, this interpreter's Python distributions, and its pinned conda
+        builds.
+        """
         debian: list[DebianPackage] = []
         status = self._root / "var/lib/dpkg/status"
-        # Read line by line: the file has megabytes, and a process keeps much of the memory that it once needed.
+        # Read line by line, because the file is several megabytes and the process rarely returns peak memory to the OS.
         with contextlib.suppress(OSError), status.open(encoding="utf-8", errors="replace") as lines:
             debian = parse_dpkg_status(lines)
         conda = interpreter_packages(Path(sys.prefix, "share/interpreter.toml"), os.uname().machine)
         return Packages(tuple(debian), tuple(python_packages()), tuple(conda))
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
-        """From DMI on PCs and servers, from the device tree on boards."""
+        """Reads the hardware identity from DMI on PCs and servers, or from the device tree on embedded boards."""
         dmi = "sys/class/dmi/id"
         hardware = supply_chain_pb2.HardwareIdentity(
             manufacturer=self._text(f"{dmi}/sys_vendor"),
@@ -91,11 +93,11 @@ class LinuxHost:
         return hardware if hardware.ByteSize() else None
 
     def runtime(self) -> node_pb2.RuntimeState:
-        """What the host measures of itself now."""
+        """Returns the current uptime and battery charge."""
         return node_pb2.RuntimeState(uptime=self._uptime(), battery_pct=self._battery_pct())
 
     def registers(self) -> list[Register]:
-        """What runs from the firmware up to the agent, as far as a program can see it."""
+        """Measures the software stack from the firmware to the agent, as far as it is visible from user space."""
         return [
             self._texts(
                 "firmware", "sys/class/dmi/id", ("bios_vendor", "bios_version", "bios_date")
@@ -104,26 +106,26 @@ class LinuxHost:
             self._texts("kernel.cmdline", "proc", ("cmdline",)),
             self._texts("boot.id", "proc/sys/kernel/random", ("boot_id",)),
             self._texts("os.release", "etc", ("os-release",)),
-            program_register(PROGRAM_ROOT),
-            Register("agent.runtime", (file_part(Path(sys.executable).resolve(), "python"),)),
+            measure_agent_code(PROGRAM_ROOT),
+            Register("agent.runtime", (measure_file(Path(sys.executable).resolve(), "python"),)),
         ]
 
     def _texts(self, register: str, directory: str, files: Sequence[str]) -> Register:
-        """Short files as the parts of a register, without surrounding whitespace."""
-        parts = [text_part(file, self._text(f"{directory}/{file}")) for file in files]
+        """Builds a register from short text files, ignoring surrounding whitespace."""
+        parts = [measure_text(file, self._text(f"{directory}/{file}")) for file in files]
         return Register(register, tuple(parts))
 
     def _uptime(self) -> Duration | None:
-        """The time since boot, with the time in suspend (proc_uptime(5))."""
+        """Returns the time since boot, including time spent suspended (proc_uptime(5))."""
         try:
             return duration(float(self._text("proc/uptime").split()[0]))
         except (IndexError, ValueError):
             return None
 
     def _battery_pct(self) -> int | None:
-        """The charge of the batteries that power the host, each weighted by its size if all sizes are known.
+        """Returns the average charge of the host's batteries, weighted by capacity if all capacities are known.
 
-        The batteries of peripherals, such as a mouse, have the scope "Device" (sysfs-class-power).
+        Skips batteries in peripherals such as a mouse, which have the scope "Device" (sysfs-class-power).
         """
         batteries = [
             (charge_pct, self._battery_size_uwh(supply))
@@ -141,36 +143,39 @@ class LinuxHost:
         return sum(pct * size for pct, size in weighted) // sum(size for _, size in weighted)
 
     def _charge_pct(self, supply: str) -> int | None:
-        """A driver gives a percentage, or an energy, or a charge. Worn batteries report more than is full."""
+        """Returns a battery's charge in percent, or None if unknown.
+
+        Drivers report a percentage, energy or charge. The result is capped because worn batteries can report over 100%.
+        """
         capacity = self._text(f"{supply}/capacity")
         if capacity.isdecimal():
             return min(int(capacity), 100)
         for unit in ("energy", "charge"):
             now, full = (
                 self._text(f"{supply}/{unit}_now"),
-                _number(self._text(f"{supply}/{unit}_full")),
+                _parse_int(self._text(f"{supply}/{unit}_full")),
             )
             if now.isdecimal() and full:
                 return min(100 * int(now) // full, 100)
         return None
 
     def _battery_size_uwh(self, supply: str) -> int:
-        """The energy of a full battery in microwatt-hours; 0 if it is not known."""
+        """Returns a battery's capacity in microwatt-hours, or 0 if unknown."""
         energy_uwh, charge_uah, voltage_uv = (
-            _number(self._text(f"{supply}/{name}"))
+            _parse_int(self._text(f"{supply}/{name}"))
             for name in ("energy_full", "charge_full", "voltage_min_design")
         )
         return energy_uwh or charge_uah * voltage_uv // 1_000_000
 
     def _cpu(self) -> observation_pb2.Cpu:
-        logical = 0
+        processor_count = 0
         cores: set[tuple[str, str]] = set()
         model = vendor = socket = ""
         for line in self._lines("proc/cpuinfo"):
             name, _, value = (part.strip() for part in line.partition(":"))
             match name:
                 case "processor":
-                    logical += 1
+                    processor_count += 1
                 case "vendor_id" | "CPU implementer":
                     vendor = vendor or value
                 case "model name" | "Model":
@@ -183,21 +188,21 @@ class LinuxHost:
             model=model,
             vendor=vendor,
             cores=len(cores) or len(self._core_topology()),
-            logical_processors=logical,
+            logical_processors=processor_count,
         )
 
     def _core_topology(self) -> set[tuple[str, str]]:
-        """(socket, core) of each processor, for architectures whose cpuinfo does not have them."""
+        """Returns the (socket, core) pairs from sysfs, for architectures that omit them from cpuinfo."""
         return {
             (self._text(f"{topology}/physical_package_id"), self._text(f"{topology}/core_id"))
             for topology in self._below("sys/devices/system/cpu", "cpu[0-9]*/topology")
         }
 
     def _disks(self) -> list[observation_pb2.Disk]:
-        """Devices with real hardware: no loop, RAM, mapper or RAID devices, and no empty drives."""
+        """Lists physical disks, excluding loop, RAM, device-mapper and RAID devices and empty drives."""
         disks = []
         for block in self._below("sys/block", "*"):
-            capacity_bytes = _number(self._text(f"{block}/size")) * SECTOR_BYTES
+            capacity_bytes = _parse_int(self._text(f"{block}/size")) * SECTOR_BYTES
             if capacity_bytes and (self._root / block / "device").exists():
                 disks.append(
                     observation_pb2.Disk(
@@ -211,18 +216,18 @@ class LinuxHost:
         return disks
 
     def _filesystems(self) -> list[observation_pb2.Filesystem]:
-        """Each source once, with its shortest mount point. A container's root may be an overlay."""
+        """Lists each local file system once, at its shortest mount point. Includes a container's overlay root."""
         by_source: dict[str, observation_pb2.Filesystem] = {}
         for line in self._lines("proc/mounts"):
             fields = [_unescape(word) for word in line.split()]
             if len(fields) < 3:
                 continue
             source, mount_point, fs_type = fields[:3]
-            local = source.startswith("/dev/") or fs_type in POOLED_TYPES
-            if fs_type in READ_ONLY_IMAGES or not (local or mount_point == "/"):
+            is_local = source.startswith("/dev/") or fs_type in POOLED_TYPES
+            if fs_type in READ_ONLY_IMAGES or not (is_local or mount_point == "/"):
                 continue
-            known = by_source.get(source)
-            if known is not None and len(known.mount_point) <= len(mount_point):
+            existing = by_source.get(source)
+            if existing is not None and len(existing.mount_point) <= len(mount_point):
                 continue
             filesystem = self._measured(source, mount_point, fs_type)
             if filesystem is not None:
@@ -245,7 +250,7 @@ class LinuxHost:
         )
 
     def _nvidia_gpus(self) -> list[observation_pb2.Gpu]:
-        """GPUs as the proprietary NVIDIA driver lists them, with their models."""
+        """Lists the GPUs reported by the proprietary NVIDIA driver, with their model names."""
         return [
             observation_pb2.Gpu(model=line.partition(":")[2].strip(), vendor="NVIDIA")
             for information in self._below("proc/driver/nvidia/gpus", "*/information")
@@ -254,20 +259,20 @@ class LinuxHost:
         ]
 
     def _drm_gpus(self) -> list[observation_pb2.Gpu]:
-        """Graphics devices on the PCI bus, without those that the NVIDIA driver lists itself."""
+        """Lists PCI graphics devices, excluding those already reported by the NVIDIA driver."""
         has_driver = bool(self._below("proc/driver/nvidia/gpus", "*/information"))
         gpus = []
         for card in self._below("sys/class/drm", "card*"):
             vendor = self._text(f"{card}/device/vendor")
-            is_named = has_driver and vendor == "0x10de"
-            if not _CARD.fullmatch(Path(card).name) or not vendor or is_named:
+            is_listed_by_driver = has_driver and vendor == "0x10de"
+            if not _CARD.fullmatch(Path(card).name) or not vendor or is_listed_by_driver:
                 continue
             device = self._text(f"{card}/device/device")
             gpus.append(
                 observation_pb2.Gpu(
                     model=f"PCI {vendor.removeprefix('0x')}:{device.removeprefix('0x')}",
                     vendor=PCI_VENDORS.get(vendor, ""),
-                    memory_bytes=_number(self._text(f"{card}/device/mem_info_vram_total")),
+                    memory_bytes=_parse_int(self._text(f"{card}/device/mem_info_vram_total")),
                 )
             )
         return gpus
@@ -285,12 +290,12 @@ class LinuxHost:
         )
 
     def _value(self, path: str, name: str) -> int:
-        """The number after a name at the start of a line; 0 if there is none."""
-        found = (line.removeprefix(name) for line in self._lines(path) if line.startswith(name))
-        return _number(next(found, "").strip().split(" ")[0])
+        """Returns the number on the first line that starts with `name`, or 0 if there is none."""
+        values = (line.removeprefix(name) for line in self._lines(path) if line.startswith(name))
+        return _parse_int(next(values, "").strip().split(" ")[0])
 
     def _text(self, path: str) -> str:
-        """A small file's content without surrounding whitespace and NULs; empty if it cannot be read."""
+        """Reads a small file and strips surrounding whitespace and NULs. Returns "" if the file is unreadable."""
         try:
             content = (self._root / path).read_text("utf-8", errors="replace")
         except OSError:
@@ -302,15 +307,15 @@ class LinuxHost:
         return text.split("\n") if text else []
 
     def _below(self, directory: str, pattern: str) -> list[str]:
-        """Matching paths below a directory, relative to the root, sorted."""
-        found = (self._root / directory).glob(pattern)
-        return sorted(str(path.relative_to(self._root)) for path in found)
+        """Returns the sorted paths in `directory` that match `pattern`, relative to the root."""
+        matches = (self._root / directory).glob(pattern)
+        return sorted(str(path.relative_to(self._root)) for path in matches)
 
 
-def _number(text: str) -> int:
+def _parse_int(text: str) -> int:
     return int(text) if text.isdecimal() else 0
 
 
 def _unescape(word: str) -> str:
-    """/proc/mounts writes blanks and backslashes as octal escapes."""
+    """Decodes the octal escapes that /proc/mounts uses for whitespace and backslashes."""
     return _OCTAL.sub(lambda match: chr(int(match[1], 8)), word)

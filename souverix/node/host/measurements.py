@@ -1,6 +1,6 @@
-"""A node's measurements of itself: named registers that are extended part by part, like the PCRs of a TPM.
+"""Software measurements of a node: named registers that are extended with digests, like TPM PCRs.
 
-The controller decides which values are correct. The functions block on the disk.
+The controller decides which values are acceptable. These functions block on disk I/O.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from pathlib import Path
 from souverix.trust.agent_proofs import DIGEST_BYTES, extended
 
 UNREADABLE = bytes(DIGEST_BYTES)
-"""The digest of a file that is missing or cannot be read. This is a measurement, too."""
+"""Placeholder digest for a missing or unreadable file, so that its absence is also measured."""
 
 MAX_FILE_BYTES = 64 * 1024 * 1024
-"""Largest file that is measured: enough for an interpreter, not for a disk image. A larger one is unreadable."""
+"""Maximum size of a measured file, enough for an interpreter binary. Larger files are treated as unreadable."""
 
 MAX_PROGRAM_FILES = 512
-"""Most program files of the agent: three times the present number, and half of what the controller accepts."""
+"""Maximum number of agent source files to measure, which is half of the controller's limit."""
 
 PROGRAM_PACKAGES = (
     "agent",
@@ -40,14 +40,14 @@ PROGRAM_PACKAGES = (
     "tunnels",
     "v1",
 )
-"""The packages within `souverix` that the agent runs. It has the modules beside them, too."""
+"""The `souverix` subpackages that the agent uses. The top-level modules are measured as well."""
 
-_PIECE_BYTES = 1024 * 1024
+_READ_CHUNK_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """One item that extends a register."""
+class RegisterPart:
+    """A named digest that extends a register."""
 
     name: str
     digest: bytes
@@ -58,43 +58,43 @@ class Register:
     """A measurement register. Its value depends on its parts and on their order."""
 
     name: str
-    parts: tuple[Part, ...]
+    parts: tuple[RegisterPart, ...]
 
     @property
     def value(self) -> bytes:
-        """32 bytes: zeros, extended by each part in turn."""
+        """The 32-byte register value: all zeros, extended with each part in order."""
         return extended(part.digest for part in self.parts)
 
 
-def text_part(name: str, text: str) -> Part:
-    """A short text as a part. An empty text counts as unreadable."""
-    return Part(name, hashlib.sha256(text.encode()).digest() if text else UNREADABLE)
+def measure_text(name: str, text: str) -> RegisterPart:
+    """Hashes a short string. An empty string is treated as unreadable."""
+    return RegisterPart(name, hashlib.sha256(text.encode()).digest() if text else UNREADABLE)
 
 
-def file_part(path: Path, name: str) -> Part:
-    """A file as a part."""
+def measure_file(path: Path, name: str) -> RegisterPart:
+    """Hashes a file. A missing, unreadable or oversized file gets the `UNREADABLE` digest."""
     digest = hashlib.sha256()
     size = 0
     try:
         with path.open("rb") as file:
-            while piece := file.read(_PIECE_BYTES):
-                size += len(piece)
+            while chunk := file.read(_READ_CHUNK_BYTES):
+                size += len(chunk)
                 if size > MAX_FILE_BYTES:
-                    return Part(name, UNREADABLE)
-                digest.update(piece)
+                    return RegisterPart(name, UNREADABLE)
+                digest.update(chunk)
     except OSError:
-        return Part(name, UNREADABLE)
-    return Part(name, digest.digest())
+        return RegisterPart(name, UNREADABLE)
+    return RegisterPart(name, digest.digest())
 
 
-def program_register(root: Path) -> Register:
-    """The program files of the agent, from its packages below `root`."""
+def measure_agent_code(root: Path) -> Register:
+    """Measures the agent's source files under `root`."""
     patterns = ["souverix/*.py", *(f"souverix/{package}/**/*.py" for package in PROGRAM_PACKAGES)]
     files = [file.relative_to(root) for pattern in patterns for file in sorted(root.glob(pattern))]
-    parts = [file_part(root / file, file.as_posix()) for file in files[:MAX_PROGRAM_FILES]]
+    parts = [measure_file(root / file, file.as_posix()) for file in files[:MAX_PROGRAM_FILES]]
     return Register("agent.program", tuple(parts))
 
 
-def files_register(paths: Sequence[str]) -> Register:
-    """The files that the operator named."""
-    return Register("files", tuple(file_part(Path(path), path) for path in sorted(set(paths))))
+def measure_files(paths: Sequence[str]) -> Register:
+    """Measures the additional files configured by the operator."""
+    return Register("files", tuple(measure_file(Path(path), path) for path in sorted(set(paths))))

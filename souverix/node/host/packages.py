@@ -1,6 +1,6 @@
-"""The installed packages, and their list as a blob.
+"""Lists the installed packages and encodes the list as a blob.
 
-Reading must never fail because of a stanza that it does not understand: that stanza is skipped, and the rest is used.
+Malformed stanzas are skipped, so that one bad entry never makes the whole list unavailable.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ import rfc8785
 from souverix.trust.documents import Json, sha256_digest
 from souverix.v1 import observation_pb2
 
-VALUE_NAME = "packages"
+BLOB_NAME = "packages"
 MEDIA_TYPE = "application/json"
 
 CHUNK_BYTES = 128 * 1024
-"""Size of a chunk. It fits the 256 KiB that a frame may carry, and most package lists need one or two chunks."""
+"""Chunk size. It is within the 256 KiB frame limit, and most package lists fit in one or two chunks."""
 
-MAX_VALUE_BYTES = 16 * 1024 * 1024
-"""Largest list reported: far above any real host, and far below the size of the backlog."""
+MAX_BLOB_BYTES = 16 * 1024 * 1024
+"""Maximum size of a reported package list: far larger than any real list, and far smaller than the backlog."""
 
 
 UNPACKED_STATES = frozenset(
     {"installed", "triggers-pending", "triggers-awaited", "half-configured", "unpacked"}
 )
-"""States of a Debian package whose files are on the disk (dpkg(1), "Package states")."""
+"""States in which a Debian package's files are on disk (dpkg(1), "Package states")."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -42,7 +42,7 @@ class DebianPackage:
     version: str
     source: str = ""
     source_version: str = field(default="", compare=False)
-    """Empty if it is the package's own version. Not compared, because the other fields already identify the package."""
+    """Empty if equal to `version`. Excluded from comparisons, because the other fields already identify the package."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -55,7 +55,7 @@ class PythonPackage:
 
 @dataclass(frozen=True, slots=True, order=True)
 class CondaPackage:
-    """One build of conda-forge: the interpreter that the agent's package brings, or one of its libraries."""
+    """A conda-forge build bundled with the agent: the Python interpreter or one of its libraries."""
 
     name: str
     version: str
@@ -74,21 +74,21 @@ class Packages:
 
 @dataclass(frozen=True, slots=True)
 class Blob:
-    """A value too large for an event: its reference, and its chunks by digest, in order."""
+    """Content too large for an event, stored as a reference and ordered chunks keyed by digest."""
 
     reference: observation_pb2.BlobRef
     chunks: dict[str, bytes]
 
 
 def parse_dpkg_status(lines: Iterable[str]) -> list[DebianPackage]:
-    """The installed packages of a dpkg status file (deb822 stanzas, dpkg's manual page dpkg-query(1)).
+    """Returns the installed packages in a dpkg status file (deb822 stanzas; see dpkg-query(1)).
 
-    A package counts if its state, the third word of Status, says that its files are on the disk. Removed packages with
-    remaining configuration files do not count, and neither do half-installed ones. Stanzas without name, version or
-    status are skipped.
+    A package is included if its state, the third word of Status, indicates that its files are on disk. This excludes
+    half-installed packages and removed packages that left configuration files behind. Stanzas without a name, version
+    or status are skipped.
     """
     packages = []
-    for stanza in _stanzas(lines):
+    for stanza in _parse_stanzas(lines):
         name, version = stanza.get("package", ""), stanza.get("version", "")
         state = stanza.get("status", "").split()[2:]
         if name and version and state and state[0] in UNPACKED_STATES:
@@ -100,32 +100,35 @@ def parse_dpkg_status(lines: Iterable[str]) -> list[DebianPackage]:
 
 
 def python_packages() -> list[PythonPackage]:
-    """The Python distributions on this interpreter's path.
+    """Returns the Python distributions on this interpreter's path.
 
-    `importlib.metadata` finds the same. It also parses their descriptions, and takes 1.6 MB of memory for good.
+    `importlib.metadata` would give the same result, but it also parses descriptions and permanently uses 1.6 MB of
+    memory.
     """
-    return sorted({each for directory in sys.path for each in packages_in(Path(directory))})
+    return sorted(
+        {package for directory in sys.path for package in find_python_packages(Path(directory))}
+    )
 
 
-def packages_in(directory: Path) -> Iterator[PythonPackage]:
-    """The Python distributions in one directory."""
+def find_python_packages(directory: Path) -> Iterator[PythonPackage]:
+    """Yields the Python distributions installed in a directory."""
     for pattern in ("*.dist-info/METADATA", "*.egg-info/PKG-INFO", "*.egg-info"):
         for file in directory.glob(pattern):
             with (
                 contextlib.suppress(OSError),
                 file.open(encoding="utf-8", errors="replace") as lines,
             ):
-                head = next(_stanzas(lines), {})
+                head = next(_parse_stanzas(lines), {})
                 if "name" in head and "version" in head:
                     yield PythonPackage(head["name"], head["version"])
 
 
 def interpreter_packages(pins: Path, machine: str) -> list[CondaPackage]:
-    """The builds for one kind of processor in a copy of `deploy/debian/interpreter.toml`. Empty without that file."""
+    """Reads the builds for a CPU architecture from a copy of `deploy/debian/interpreter.toml`, if the file exists."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         for table in tomllib.loads(pins.read_text(encoding="utf-8")).values():
             if table["machine"] == machine:
-                pinned = (each.split("=") for each in table["builds"])
+                pinned = (spec.split("=") for spec in table["builds"])
                 return sorted(
                     CondaPackage(name, version, build, table["platform"])
                     for name, version, build in pinned
@@ -133,26 +136,30 @@ def interpreter_packages(pins: Path, machine: str) -> list[CondaPackage]:
     return []
 
 
-def packages_value(packages: Packages) -> Blob | None:
-    """The package list as a blob: canonical JSON, packages sorted. None if it exceeds MAX_VALUE_BYTES."""
-    python: list[Json] = [{"name": each.name, "version": each.version} for each in packages.python]
+def build_packages_blob(packages: Packages) -> Blob | None:
+    """Encodes the package list as a canonical JSON blob. Returns None if it exceeds `MAX_BLOB_BYTES`."""
+    python: list[Json] = [
+        {"name": package.name, "version": package.version} for package in packages.python
+    ]
     document: Json = {"debian": list(map(_debian_entry, packages.debian)), "python": python}
     content = rfc8785.dumps(document)
-    if len(content) > MAX_VALUE_BYTES:
+    if len(content) > MAX_BLOB_BYTES:
         return None
-    return split_into_chunks(content, VALUE_NAME, MEDIA_TYPE)
+    return split_into_chunks(content, BLOB_NAME, MEDIA_TYPE)
 
 
 def split_into_chunks(content: bytes, name: str, media_type: str) -> Blob:
-    """Split the content into chunks, and make a reference to it."""
-    pieces = [content[at : at + CHUNK_BYTES] for at in range(0, len(content), CHUNK_BYTES)]
-    chunks = {sha256_digest(piece): piece for piece in pieces}
+    """Splits `content` into chunks and returns them with a blob reference."""
+    ordered_chunks = [
+        content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
+    ]
+    chunks = {sha256_digest(chunk): chunk for chunk in ordered_chunks}
     reference = observation_pb2.BlobRef(
         name=name, media_type=media_type, digest=sha256_digest(content), size_bytes=len(content)
     )
-    if len(pieces) > 1:
-        for piece in pieces:
-            reference.chunks.add(digest=sha256_digest(piece), size_bytes=len(piece))
+    if len(ordered_chunks) > 1:
+        for chunk in ordered_chunks:
+            reference.chunks.add(digest=sha256_digest(chunk), size_bytes=len(chunk))
     return Blob(reference, chunks)
 
 
@@ -167,8 +174,8 @@ def _debian_entry(package: DebianPackage) -> dict[str, Json]:
     return entry
 
 
-def _stanzas(lines: Iterable[str]) -> Iterator[dict[str, str]]:
-    """The fields of each stanza by their names in lower case. Only the first line of the first field counts."""
+def _parse_stanzas(lines: Iterable[str]) -> Iterator[dict[str, str]]:
+    """Yields each stanza's fields keyed by lower-case name, ignoring continuation lines and repeated fields."""
     stanza: dict[str, str] = {}
     for raw in lines:
         line = raw.rstrip("\r\n")

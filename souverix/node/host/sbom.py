@@ -1,7 +1,7 @@
-"""The host's software bill of materials: its installed packages, as CycloneDX JSON (ECMA-424).
+"""Builds the host's software bill of materials (SBOM) from its installed packages, as CycloneDX JSON (ECMA-424).
 
-The document contains neither the node's name nor a time. So hosts with the same packages have the same document, and it
-is sent and stored once.
+The document contains no node name or timestamp, so hosts with the same packages produce the same document, which is
+sent and stored only once.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ from souverix.node.host.packages import (
 from souverix.trust.documents import Json
 from souverix.v1 import observation_pb2
 
-VALUE_NAME = "sbom"
+BLOB_NAME = "sbom"
 MEDIA_TYPE = "application/vnd.cyclonedx+json"
 SPEC_VERSION = "1.6"
 
 MAX_SBOM_BYTES = 8 * 1024 * 1024
-"""Largest document that a controller reads."""
+"""Maximum SBOM size that a controller accepts."""
 
 SOURCE_PROPERTY = "souverix:debian:source"
-"""Property with the source package of a Debian package, if its name or version differs."""
+"""Property for a Debian package's source package, set if the source name or version differs."""
 
 SOURCE_VERSION_PROPERTY = "souverix:debian:source-version"
-"""Property with the version of the source package, if it differs from the package's own."""
+"""Property for the source package's version, set if it differs from the binary package's version."""
 
 COVERS_PROPERTY = "souverix:covers"
-"""Property with the type of package URLs for which the document is complete.
+"""Property for the package URL type that the document covers completely, or empty if there is none.
 
-It then lists all installed packages of this type, with their sources. Empty: it is complete for no type. Python
-distributions and conda packages are never complete: only those of the agent's interpreter are read.
+The document lists every installed package of that type, with its source. Coverage of Python and conda packages is never
+complete, because only the agent's interpreter is scanned.
 """
 
 
-def sbom_value(packages: Packages, os: observation_pb2.OperatingSystem) -> Blob | None:
-    """The SBOM as a blob. None if it exceeds MAX_SBOM_BYTES."""
+def build_sbom_blob(packages: Packages, os: observation_pb2.OperatingSystem) -> Blob | None:
+    """Encodes the SBOM as a blob. Returns None if it exceeds MAX_SBOM_BYTES."""
     components: dict[str, Json] = {}
     for component in (
-        *(_debian(each, os) for each in packages.debian),
-        *map(_python, packages.python),
-        *map(_conda, packages.conda),
+        *(_debian_component(package, os) for package in packages.debian),
+        *map(_python_component, packages.python),
+        *map(_conda_component, packages.conda),
     ):
         components.setdefault(str(component["bom-ref"]), component)
     document: Json = {
@@ -55,29 +55,31 @@ def sbom_value(packages: Packages, os: observation_pb2.OperatingSystem) -> Blob 
         "specVersion": SPEC_VERSION,
         "version": 1,
         "metadata": {
-            "component": _host(os),
+            "component": _host_component(os),
             "properties": [{"name": COVERS_PROPERTY, "value": "deb" if packages.debian else ""}],
         },
         "components": list(components.values()),
     }
     content = rfc8785.dumps(document)
     return (
-        split_into_chunks(content, VALUE_NAME, MEDIA_TYPE)
+        split_into_chunks(content, BLOB_NAME, MEDIA_TYPE)
         if len(content) <= MAX_SBOM_BYTES
         else None
     )
 
 
-def _host(os: observation_pb2.OperatingSystem) -> Json:
+def _host_component(os: observation_pb2.OperatingSystem) -> Json:
     version: dict[str, Json] = {"version": os.version} if os.version else {}
     name = os.name or os.id or "unknown"
     return {"type": "operating-system", "bom-ref": "host", "name": name, **version}
 
 
-def _debian(package: DebianPackage, os: observation_pb2.OperatingSystem) -> dict[str, Json]:
+def _debian_component(
+    package: DebianPackage, os: observation_pb2.OperatingSystem
+) -> dict[str, Json]:
     qualifiers = {"arch": package.architecture} if package.architecture else {}
     purl = PackageURL("deb", os.id or None, package.name, package.version, qualifiers)
-    component = _component(package, purl)
+    component = _library_component(package, purl)
     if package.source:
         properties: list[Json] = [{"name": SOURCE_PROPERTY, "value": package.source}]
         if package.source_version:
@@ -86,17 +88,19 @@ def _debian(package: DebianPackage, os: observation_pb2.OperatingSystem) -> dict
     return component
 
 
-def _python(distribution: PythonPackage) -> dict[str, Json]:
+def _python_component(distribution: PythonPackage) -> dict[str, Json]:
     purl = PackageURL("pypi", None, distribution.name, distribution.version)
-    return _component(distribution, purl)
+    return _library_component(distribution, purl)
 
 
-def _conda(package: CondaPackage) -> dict[str, Json]:
+def _conda_component(package: CondaPackage) -> dict[str, Json]:
     qualifiers = {"build": package.build, "channel": "conda-forge", "subdir": package.platform}
-    return _component(package, PackageURL("conda", None, package.name, package.version, qualifiers))
+    return _library_component(
+        package, PackageURL("conda", None, package.name, package.version, qualifiers)
+    )
 
 
-def _component(
+def _library_component(
     package: DebianPackage | PythonPackage | CondaPackage, purl: PackageURL
 ) -> dict[str, Json]:
     url, name, version = purl.to_string(), package.name, package.version

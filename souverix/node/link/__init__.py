@@ -1,1 +1,1 @@
-"""The agent's link to its controller: enrollment, dialling, authentication and replay."""
+"""The agent's link to its controller: enrollment, connection setup, authentication and report replay."""

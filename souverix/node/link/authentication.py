@@ -1,6 +1,6 @@
-"""Decides which frames of a stream come from the node's controller. Only those are obeyed.
+"""Verifies that the frames on a stream come from the node's controller. The agent acts only on verified frames.
 
-TLS does not decide this: the other end of the stream may be any relay of the domain, also a revoked one.
+TLS alone is not enough, because the stream's peer may be any relay in the domain, even a revoked one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Response = nodelink_pb2.ConnectResponse
 
 
 class Authenticator:
-    """Opens the frames of one stream, in order. `credentials` are the node's; they tell its domain and its roots."""
+    """Verifies the frames of one stream in order. The node's `credentials` provide the domain and the root CAs."""
 
     def __init__(self, credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()) -> None:
         self._credentials = credentials
@@ -36,7 +36,7 @@ class Authenticator:
         self._tags: FrameTags | None = None
 
     def complete(self, hello: nodelink_pb2.AgentHello) -> None:
-        """Adds this stream's exchange key to the hello. The controller must sign exactly this hello."""
+        """Adds this stream's key exchange public key to the hello. The controller must sign exactly this hello."""
         hello.exchange_key = self._own_key.public_key().public_bytes_raw()
         self._hello = hello.SerializeToString(deterministic=True)
 

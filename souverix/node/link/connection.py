@@ -18,7 +18,7 @@ import grpc.aio
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.dial.dialer import Connection as Connected
 from souverix.dial.dialer import Dialer, Unreachable
-from souverix.node.clock import Clock, first_set
+from souverix.node.clock import Clock, wait_for_any
 from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialled_call import DialledCall
@@ -303,4 +303,4 @@ class Connection:
 
     async def _until(self, event: asyncio.Event, deadline_s: float) -> None:
         left_s = max(deadline_s - self._now_s(), 0.0)
-        await first_set(event, timeout_s=None if left_s == float("inf") else left_s)
+        await wait_for_any(event, timeout_s=None if left_s == float("inf") else left_s)

@@ -20,15 +20,15 @@ from cryptography import x509
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinUnavailable
 from souverix.join.listener import (
-    Issued,
-    Pinned,
+    IssuedChain,
+    PinnedRoots,
     VerifiedController,
-    answer_of,
-    ask_controller,
+    call_controller,
+    call_join_method,
     check_issued,
-    first_answer,
+    retry_until_available,
 )
-from souverix.join.pending_key import KEY_FILE, TPM_KEYS_FILE, pending_key
+from souverix.join.pending_key import KEY_FILE, TPM_KEYS_FILE, load_or_create_pending_key
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.signing import next_key, with_key
 from souverix.node.storage.identity import Identity
@@ -73,34 +73,34 @@ async def ask_own_controller(
     question: Callable[[VerifiedController, Any], Awaitable[T]],
     root_fingerprint: str = "",
 ) -> T:
-    """Like `ask_controller`, for a machine that has a certificate. It follows the moves of its domain."""
+    """Like `call_controller`, for a machine that has a certificate. It follows the moves of its domain."""
     roots = () if root_fingerprint else own.roots
-    pinned = Pinned(roots, root_fingerprint, own.path, since=own.leaf.not_valid_before_utc)
-    return await ask_controller(addresses, own.identity.domain, pinned, question)
+    pinned = PinnedRoots(roots, root_fingerprint, own.path, since=own.leaf.not_valid_before_utc)
+    return await call_controller(addresses, own.identity.domain, pinned, question)
 
 
 async def enroll(
     addresses: Sequence[str],
-    pinned: Pinned,
+    pinned: PinnedRoots,
     token: str,
     node: str,
     key: TlsKey,
     is_relay: bool = False,
-) -> Issued | PendingApproval:
+) -> IssuedChain | PendingApproval:
     """Requests a certificate with a token; may be repeated. Raises JoinRefused, JoinUnavailable."""
 
-    async def ask(verified: VerifiedController, stub: Any) -> Issued | PendingApproval:
+    async def ask(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
         request = join_pb2.EnrollRequest(
             token=token, node=node, request=new_request(key), is_relay=is_relay
         )
-        answer = await answer_of(verified.route, stub.Enroll, request)
+        answer = await call_join_method(verified.route, stub.Enroll, request)
         if answer.HasField("pending"):
             return PendingApproval.of(answer.pending)
         return check_issued(
             answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
         )
 
-    return await ask_controller(addresses, token.partition(".")[0], pinned, ask)
+    return await call_controller(addresses, token.partition(".")[0], pinned, ask)
 
 
 async def own_controller(addresses: Sequence[str], own: files.Credentials) -> VerifiedController:
@@ -131,16 +131,18 @@ async def recover(
     key: TlsKey,
     sign_as_agent: Sign | None = None,
     root_fingerprint: str = "",
-) -> Issued:
+) -> IssuedChain:
     """Has a certificate issued again, for `key`. It may have expired, or its domain may have moved.
 
     If its authority is withdrawn, this needs `sign_as_agent`. `root_fingerprint` names a root to trust in place of the
     old ones. Raises JoinRefused, JoinUnavailable.
     """
 
-    async def ask(verified: VerifiedController, stub: Any) -> Issued:
+    async def ask(verified: VerifiedController, stub: Any) -> IssuedChain:
         route, identity = verified.route, old.identity
-        challenge = await answer_of(route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
+        challenge = await call_join_method(
+            route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest()
+        )
         request, signature = await signed_request(old, key, challenge.nonce)
         call_request = join_pb2.RecoverCertificateRequest(
             certificate=to_der(old.leaf),
@@ -152,7 +154,7 @@ async def recover(
             call_request.agent_signature = sign_as_agent(
                 pinned_key_message(challenge.nonce, request)
             )
-        answer = await answer_of(route, stub.RecoverCertificate, call_request)
+        answer = await call_join_method(route, stub.RecoverCertificate, call_request)
         return check_issued(
             answer.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
         )
@@ -175,9 +177,9 @@ async def wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[
 
     async def ask(verified: VerifiedController, stub: Any) -> tuple[str, str]:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
-        return (await answer_of(verified.route, stub.GetWipeOrder, request)).order, verified.path[
-            -1
-        ]
+        return (
+            await call_join_method(verified.route, stub.GetWipeOrder, request)
+        ).order, verified.path[-1]
 
     return await ask_own_controller(addresses, old, ask)
 
@@ -191,15 +193,15 @@ async def confirm_wipe(
     """Tells the domain's controller that this node is wiped. Raises JoinRefused, JoinUnavailable."""
 
     async def confirm(verified: VerifiedController, stub: Any) -> None:
-        await answer_of(verified.route, stub.ConfirmWipe, confirmation)
+        await call_join_method(verified.route, stub.ConfirmWipe, confirmation)
 
-    await ask_controller(addresses, domain, Pinned(roots=roots), confirm)
+    await call_controller(addresses, domain, PinnedRoots(roots=roots), confirm)
 
 
 # For the installer: afterwards a directory has a certificate.
 
 
-def pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> Pinned:
+def pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> PinnedRoots:
     """The roots that the installer trusts: by fingerprint, from a file, or from roots.pem in the directory.
 
     Raises SettingsInvalid if there are none, FilesUnusable.
@@ -210,14 +212,14 @@ def pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> Pinne
             raise SettingsInvalid(
                 "--root-fingerprint is the SHA-256 of the root, 64 hexadecimal digits, as it was given with the token"
             )
-        return Pinned(fingerprint=plain)
+        return PinnedRoots(fingerprint=plain)
     path = roots or directory / files.ROOTS_FILE
     if roots is None and not path.exists():
         raise SettingsInvalid(
             "no trusted root: give the --root-fingerprint that came with the token or the join command, or "
             f"--roots FILE, or put {files.ROOTS_FILE} into {directory}"
         )
-    return Pinned(roots=files.read_roots(path))
+    return PinnedRoots(roots=files.read_roots(path))
 
 
 async def enroll_into(
@@ -225,7 +227,7 @@ async def enroll_into(
     addresses: Sequence[str],
     token: str,
     node: str,
-    pinned: Pinned,
+    pinned: PinnedRoots,
     timeout_s: float,
     is_relay: bool = False,
 ) -> None:
@@ -238,14 +240,14 @@ async def enroll_into(
             "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?"
         )
     domain = token.partition(".")[0]
-    key = pending_key(directory)
+    key = load_or_create_pending_key(directory)
     deadline_s = time.monotonic() + timeout_s
     has_announced = False
 
-    def call() -> Awaitable[Issued | PendingApproval]:
+    def call() -> Awaitable[IssuedChain | PendingApproval]:
         return enroll(addresses, pinned, token, node, key, is_relay)
 
-    while isinstance(outcome := await first_answer(deadline_s, call), PendingApproval):
+    while isinstance(outcome := await retry_until_available(deadline_s, call), PendingApproval):
         if not has_announced:
             has_announced = True
             presented = public_key_hash(key.public_key()).hex()
@@ -290,7 +292,7 @@ async def recover_in(
     paths = files.TrustFiles.in_directory(directory)
     old = paths.read()
     key, deadline_s = next_key(old), time.monotonic() + timeout_s
-    issued = await first_answer(
+    issued = await retry_until_available(
         deadline_s, lambda: recover(addresses, old, key, sign_as_agent, root_fingerprint)
     )
     write_credentials(
@@ -302,7 +304,7 @@ async def recover_in(
     )
 
 
-def _write(directory: Path, key: TlsKey, issued: Issued) -> None:
+def _write(directory: Path, key: TlsKey, issued: IssuedChain) -> None:
     """Writes the roots first, because a certificate is useless without them."""
     files.write_roots(directory, issued.roots)
     files.write_identity(directory, key_to_pem(key), issued.certificates)

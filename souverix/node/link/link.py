@@ -19,7 +19,7 @@ from collections.abc import Iterator
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.dial.limits import HANDSHAKE_BYTES
-from souverix.node.clock import span_s
+from souverix.node.clock import to_seconds
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import (
     Dial,
@@ -233,7 +233,7 @@ class Link:
         if not is_whole:
             return effects
         if kind == "command" and frame.HasField("link_age"):
-            delay_s = max(0.0, now_s - self._opened_s - span_s(frame.link_age))
+            delay_s = max(0.0, now_s - self._opened_s - to_seconds(frame.link_age))
             return [*effects, FrameAccepted(frame, delay_s)]
         return [*effects, FrameAccepted(frame)]
 
@@ -260,7 +260,7 @@ class Link:
                     self._on_round_trip(ping_ms / 1000, now_s)
                 if frame.heartbeat_ack.nonce == self._nonce:
                     # The two clocks drift apart on a link that stands for months.
-                    self._opened_s = self._nonce_sent_s - span_s(frame.link_age)
+                    self._opened_s = self._nonce_sent_s - to_seconds(frame.link_age)
                     self._on_confirmed(now_s)
             case "report_ack":
                 sequence = frame.report_ack.sequence
@@ -284,7 +284,7 @@ class Link:
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
         self._transition(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
-        self._plan.spread_over(span_s(welcome.return_spread))
+        self._plan.spread_over(to_seconds(welcome.return_spread))
         self._path.note_round_trip(now_s - self._opened_s, now_s)
         self.flow.start(welcome.resumption.held)
         self._set_timing(welcome, now_s)
@@ -320,9 +320,9 @@ class Link:
     ) -> None:
         limit_s, heartbeat_s = DEFAULT_SILENCE_LIMIT_S, self._default_heartbeat_s
         if timing.HasField("silence_limit"):
-            limit_s = span_s(timing.silence_limit)
+            limit_s = to_seconds(timing.silence_limit)
         if timing.HasField("heartbeat_interval"):
-            heartbeat_s = span_s(timing.heartbeat_interval)
+            heartbeat_s = to_seconds(timing.heartbeat_interval)
         self._silence_limit_s = min(max(limit_s, MIN_SILENCE_LIMIT_S), MAX_SILENCE_LIMIT_S)
         heartbeat_s = min(heartbeat_s, self._silence_limit_s * MAX_HEARTBEAT_SHARE)
         self._heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
@@ -476,7 +476,7 @@ def parse_goodbye(goodbye: nodelink_pb2.LinkGoodbye) -> tuple[str, float | None]
     """The reason that a controller gives for its goodbye, and after how many seconds it wants to be dialled again."""
     known = goodbye.reason in nodelink_pb2.LinkEnd.values()
     reason = nodelink_pb2.LinkEnd.Name(goodbye.reason) if known else str(goodbye.reason)
-    retry_after_s = span_s(goodbye.retry_after) if goodbye.HasField("retry_after") else None
+    retry_after_s = to_seconds(goodbye.retry_after) if goodbye.HasField("retry_after") else None
     if goodbye.reason == nodelink_pb2.LINK_END_UNSPECIFIED and goodbye.message:
         return goodbye.message, retry_after_s
     return f"{reason} {goodbye.message}".rstrip(), retry_after_s

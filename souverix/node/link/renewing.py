@@ -23,8 +23,14 @@ from cryptography import x509
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.dial.dialer import Connection, Dialer
 from souverix.join.errors import JoinRefused, JoinUnavailable
-from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, Issued, check_issued, refusal_text
-from souverix.node.clock import first_set
+from souverix.join.listener import (
+    CALL_TIMEOUT_S,
+    OPTIONS,
+    IssuedChain,
+    check_issued,
+    format_rpc_error,
+)
+from souverix.node.clock import wait_for_any
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import Sign, own_controller, recover, signed_request
 from souverix.node.link.signing import next_key
@@ -128,7 +134,7 @@ class Renewer:
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
             lifetime_s = (leaf.not_valid_after_utc - issue_time(leaf)).total_seconds()
             wait_s = min(wait_s, max(1.0, lifetime_s * MAX_WAIT_SHARE))
-            await first_set(stop, *(() if outdated.is_set() else (outdated,)), timeout_s=wait_s)
+            await wait_for_any(stop, *(() if outdated.is_set() else (outdated,)), timeout_s=wait_s)
 
     async def prepare_pause(self, pause_s: float) -> float:
         """For an agent that connects at intervals: renews now if the certificate would be due during a pause.
@@ -178,12 +184,14 @@ class Renewer:
             return False
         return True
 
-    async def _recover(self, addresses: Sequence[str], old: Credentials, key: TlsKey) -> Issued:
+    async def _recover(
+        self, addresses: Sequence[str], old: Credentials, key: TlsKey
+    ) -> IssuedChain:
         return await recover(addresses, old, key, self.sign_as_agent)
 
     async def _request_renewal(
         self, addresses: Sequence[str], old: Credentials, key: TlsKey
-    ) -> Issued:
+    ) -> IssuedChain:
         request, signature = await signed_request(old, key, b"")
         call_request = renewal_pb2.RenewCertificateRequest(
             certificate=to_der(old.leaf), request=request, signature=signature
@@ -197,7 +205,7 @@ class Renewer:
             async with Dialer(OPTIONS) as dialer:
                 answer = await dialer.ask(addresses, self.to_server(), ask)
         except grpc.aio.AioRpcError as error:
-            raise JoinUnavailable(refusal_text(error)) from error
+            raise JoinUnavailable(format_rpc_error(error)) from error
         identity = old.identity
         return check_issued(
             answer.issued, old.roots, key, (identity.kind,), old.path, identity.name

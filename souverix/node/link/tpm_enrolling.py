@@ -20,13 +20,13 @@ import click
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import (
-    Issued,
-    Pinned,
+    IssuedChain,
+    PinnedRoots,
     VerifiedController,
-    answer_of,
-    ask_controller,
+    call_controller,
+    call_join_method,
     check_issued,
-    first_answer,
+    retry_until_available,
 )
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.errors import SettingsInvalid
@@ -61,7 +61,7 @@ class TpmEnrollment:
     #: Enrollment listeners.
     addresses: Sequence[str]
     #: How the controller is recognised: by the node's present credentials, or else by what the installer says.
-    trust: files.Credentials | Pinned
+    trust: files.Credentials | PinnedRoots
     #: DOMAIN.ID.SECRET. Empty: a list or a person admits the TPM.
     token: str = ""
     #: None: the disk has no agent key.
@@ -78,12 +78,12 @@ class TpmEnrollment:
         """Asks once. Raises JoinRefused, JoinUnavailable (also for the TPM), TrustError."""
         keys = await self._in_tpm(self._pending_keys)
 
-        async def prove(verified: VerifiedController, stub: Any) -> Issued | PendingApproval:
+        async def prove(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
             return await self._prove(keys, verified, stub)
 
-        if isinstance(self.trust, Pinned):
+        if isinstance(self.trust, PinnedRoots):
             domain = self.token.partition(".")[0] if self.token else None
-            outcome = await ask_controller(self.addresses, domain, self.trust, prove)
+            outcome = await call_controller(self.addresses, domain, self.trust, prove)
         else:
             outcome = await ask_own_controller(self.addresses, self.trust, prove)
         if isinstance(outcome, PendingApproval):
@@ -98,7 +98,7 @@ class TpmEnrollment:
 
     def _pending_keys(self) -> NodeKeys:
         """Returns the first keys that this TPM can use: those of an earlier attempt, the present ones, or new ones."""
-        present = None if isinstance(self.trust, Pinned) else self.trust.tpm_keys
+        present = None if isinstance(self.trust, PinnedRoots) else self.trust.tpm_keys
         for keys in (stored_keys(self.pending_file), present):
             if keys is not None and keys.tpm.path == self.tpm.path and _is_usable(keys):
                 return keys
@@ -108,8 +108,8 @@ class TpmEnrollment:
 
     async def _prove(
         self, keys: NodeKeys, verified: VerifiedController, stub: Any
-    ) -> Issued | PendingApproval:
-        old = None if isinstance(self.trust, Pinned) else self.trust
+    ) -> IssuedChain | PendingApproval:
+        old = None if isinstance(self.trust, PinnedRoots) else self.trust
         in_file = old if old and not old.tpm_keys else None
         node = old.identity.name if old else self.settings.node
         offered = await self._in_tpm(self.tpm.endorsement_keys)
@@ -126,7 +126,7 @@ class TpmEnrollment:
             run=self.run,
         ).SerializeToString()
         beginning = join_pb2.BeginTpmEnrollmentRequest(claim=claim)
-        challenge = await answer_of(verified.route, stub.BeginTpmEnrollment, beginning)
+        challenge = await call_join_method(verified.route, stub.BeginTpmEnrollment, beginning)
 
         def answer_challenge() -> join_pb2.EnrollByTpmRequest:
             request = join_pb2.EnrollByTpmRequest(claim=claim, nonce=challenge.nonce)
@@ -152,7 +152,7 @@ class TpmEnrollment:
             request.certificate_signature = sign_with_tls_key(in_file.key, message)
         if self.sign_as_agent:
             request.agent_signature = self.sign_as_agent(message)
-        answer = await answer_of(verified.route, stub.EnrollByTpm, request)
+        answer = await call_join_method(verified.route, stub.EnrollByTpm, request)
         if answer.HasField("pending"):
             return PendingApproval.of(answer.pending)
         issued = check_issued(
@@ -201,7 +201,7 @@ async def enroll_by_tpm(
     device: Path,
     settings: Settings,
     paths: files.TrustFiles,
-    trust: files.Credentials | Pinned,
+    trust: files.Credentials | PinnedRoots,
     token: str,
     timeout_s: float,
 ) -> None:
@@ -209,7 +209,7 @@ async def enroll_by_tpm(
 
     Raises SettingsInvalid, StateDirUnusable, JoinRefused, JoinUnavailable, TrustError.
     """
-    old = None if isinstance(trust, Pinned) else trust
+    old = None if isinstance(trust, PinnedRoots) else trust
     if settings.listen or (old and old.identity.kind is not Kind.NODE):
         raise SettingsInvalid("a relay needs its key in a file, for its listener: leave out --tpm")
     agent = stored_agent_key(Path(settings.state_dir)) if settings.state_dir else None
@@ -228,7 +228,7 @@ async def enroll_by_tpm(
         async def lock() -> None:
             held.enter_context(only_enrollment(directory))
 
-        await first_answer(deadline_s, lock)
+        await retry_until_available(deadline_s, lock)
         try:
             new = await _approved(enrollment, deadline_s)
         except JoinRefused:
@@ -248,7 +248,9 @@ async def enroll_by_tpm(
 
 async def _approved(enrollment: TpmEnrollment, deadline_s: float) -> files.Credentials:
     said = ""
-    while isinstance(outcome := await first_answer(deadline_s, enrollment.ask), PendingApproval):
+    while isinstance(
+        outcome := await retry_until_available(deadline_s, enrollment.ask), PendingApproval
+    ):
         if outcome.message != said:
             click.echo(said := outcome.message)
         if time.monotonic() + outcome.retry_after_s > deadline_s:

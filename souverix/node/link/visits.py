@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.clock import first_set
+from souverix.node.clock import wait_for_any
 from souverix.node.link.connection import Connection
 from souverix.node.link.dialling import Chance
 from souverix.node.link.link_states import ESTABLISHED, LinkState
@@ -76,7 +76,7 @@ class Visits:
     async def run(self, stop: asyncio.Event, renew: Renew) -> None:
         """Ends each visit when it is complete, until `stop` is set."""
         while self.interval_s:
-            await first_set(stop, self._visiting, timeout_s=None)
+            await wait_for_any(stop, self._visiting, timeout_s=None)
             if stop.is_set():
                 return
             await first_done(self._plan_pause(renew), stop.wait())  # A renewal can wait for a TPM.
@@ -97,7 +97,7 @@ class Visits:
                 self._has_asked = True
                 self._link.ask_to_leave(self._pause_s)
                 self.connection.wake_writer()
-            await first_set(stop, timeout_s=POLL_S)
+            await wait_for_any(stop, timeout_s=POLL_S)
 
     def _is_idle(self) -> bool:
         link = self._link

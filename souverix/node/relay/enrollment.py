@@ -19,9 +19,9 @@ from souverix.agent.v1 import join_pb2, join_pb2_grpc
 from souverix.dial.attempts import open_socket
 from souverix.dial.dialer import Connection, Dialer
 from souverix.dial.limits import CONNECT_TIMEOUT_S
-from souverix.dial.proxies import split
+from souverix.dial.proxies import split_host_port
 from souverix.dial.routes import Route
-from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, refusal_text
+from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, format_rpc_error
 from souverix.node.errors import AddressUnavailable
 from souverix.node.logs import EventLog
 from souverix.settings.addresses import NOT_BOUND
@@ -105,7 +105,7 @@ class EnrollmentTunnel:
     async def listening(self, address: str) -> AsyncIterator[None]:
         """Accepts connections within the block. Raises AddressUnavailable."""
         try:
-            server = await asyncio.start_server(self._accept, *split(address))
+            server = await asyncio.start_server(self._accept, *split_host_port(address))
         except OSError as error:
             raise AddressUnavailable(f"enrollment_listen {address} {NOT_BOUND}") from error
         try:
@@ -178,7 +178,7 @@ class EnrollmentTunnel:
                         self._leader = await dialer.ask(self._listeners, anonymous, probe)
                 except grpc.aio.AioRpcError as error:
                     self._leader = None
-                    self._log.warning("enrollment_not_carried", cause=refusal_text(error))
+                    self._log.warning("enrollment_not_carried", cause=format_rpc_error(error))
                 self._leader_until_s = time.monotonic() + (
                     LEADER_TTL_S if self._leader else RETRY_S
                 )

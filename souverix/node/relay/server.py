@@ -23,9 +23,9 @@ from souverix.agent.v1 import (
     renewal_pb2,
     renewal_pb2_grpc,
 )
-from souverix.dial.status import DETAILS
+from souverix.dial.status import STATUS_DETAILS_KEY
 from souverix.join.listener import CALL_TIMEOUT_S
-from souverix.node.clock import Clock, duration, first_set
+from souverix.node.clock import Clock, duration, wait_for_any
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate, caller_key_hash
 from souverix.node.link.dialling import MAX_PAUSE_S, MAX_SPREAD_S, DialPlan
@@ -277,7 +277,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     async def _wait_for_deposit(self, node: str, source: str) -> None:
         """Returns when a node's stored batch was offered to the controller, or will not be."""
         while (offered := self._blocked.get(node)) is not None:
-            await first_set(offered, timeout_s=DEPOSIT_WAIT_S)
+            await wait_for_any(offered, timeout_s=DEPOSIT_WAIT_S)
             if node in self._blocked and (node, source) in self._queued:
                 self._queued.remove((node, source))
                 self._overtaken.add((node, source))
@@ -361,7 +361,9 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
                 request, timeout=CALL_TIMEOUT_S
             )
         except grpc.aio.AioRpcError as error:
-            details = (pair for pair in error.trailing_metadata() or () if pair[0] == DETAILS)
+            details = (
+                pair for pair in error.trailing_metadata() or () if pair[0] == STATUS_DETAILS_KEY
+            )
             context.set_trailing_metadata(tuple(details))
             await context.abort(error.code(), error.details() or "")
             raise

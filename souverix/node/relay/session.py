@@ -15,7 +15,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
-from souverix.node.clock import span_s
+from souverix.node.clock import to_seconds
 from souverix.node.link.link import MAX_HEARTBEAT_SHARE
 from souverix.transport.fair_queue import FairQueue
 from souverix.transport.flow import Flow, new_reassembler
@@ -153,9 +153,9 @@ class RelaySession:
         self._flow = flow or new_flow()
         self._flow.start(welcome.resumption.held)
         self.max_nodes = welcome.max_nodes
-        self.silence_limit_s = span_s(welcome.silence_limit)
+        self.silence_limit_s = to_seconds(welcome.silence_limit)
         self.heartbeat_s = min(
-            span_s(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_SHARE
+            to_seconds(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_SHARE
         )
         self.heard_s = now_s
         self._streams: dict[int, AgentStream | None] = {}
@@ -373,7 +373,7 @@ class RelaySession:
 def _rtt_us(heartbeat: nodelink_pb2.AgentHeartbeat) -> int:
     if not heartbeat.HasField("rtt"):
         return 0
-    return max(1, _microseconds(span_s(heartbeat.rtt)))
+    return max(1, _microseconds(to_seconds(heartbeat.rtt)))
 
 
 def _microseconds(rtt_s: float) -> int:

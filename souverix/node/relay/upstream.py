@@ -16,7 +16,7 @@ import grpc.aio
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
 from souverix.dial.dialer import Dialer
 from souverix.dial.routes import Route
-from souverix.node.clock import Clock, first_set
+from souverix.node.clock import Clock, wait_for_any
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import channel_options
 from souverix.node.link.dialled_call import DialledCall
@@ -104,7 +104,7 @@ class Upstream:
         """Dial again and again until `stop` is set; then say goodbye."""
         while not stop.is_set():
             next_dial = self.plan.next()
-            await first_set(stop, timeout_s=max(0.0, next_dial.not_before_s - self._now_s()))
+            await wait_for_any(stop, timeout_s=max(0.0, next_dial.not_before_s - self._now_s()))
             if stop.is_set():
                 return
             start_s, self._was_linked = self._now_s(), False
@@ -214,7 +214,7 @@ class Upstream:
             self._room.set()
             if not self._wake.is_set():
                 wait_s = session.heartbeat_due_s(now_s) - self._now_s()
-                await first_set(self._wake, stop, timeout_s=max(0.0, wait_s))
+                await wait_for_any(self._wake, stop, timeout_s=max(0.0, wait_s))
             await asyncio.sleep(BATCH_DELAY_S)
 
     def _end_session(self) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import rfc8785
 
 from souverix.node.errors import CommandRefused, StateUnavailable
-from souverix.node.host.erasing import erase, replace_by_link
+from souverix.node.host.erasing import erase, replace_with_symlink
 from souverix.node.storage.declared_values import DeclaredValues
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database
@@ -136,7 +136,7 @@ class ConfigurationStore:
         memory = self.secrets.tmpfs_directory()
         if memory is not None and has_secrets and self.secrets.is_in_tpm:
             write_durably(memory / file.name, readable.encode(), private=True)
-            replace_by_link(file, memory / file.name)
+            replace_with_symlink(file, memory / file.name)
             return
         write_durably(file, readable.encode())
         if memory is not None:

@@ -26,7 +26,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from souverix.node.clock import first_set
+from souverix.node.clock import wait_for_any
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.state_format import STATE_FORMAT, check_state_format
@@ -297,7 +297,7 @@ async def open_when_writable(open_function: Callable[[], T], stop: asyncio.Event
             if not has_logged:
                 EventLog().error("waiting_for_disk", cause=error)
             has_logged = True
-        await first_set(stop, timeout_s=OPEN_RETRY_S)
+        await wait_for_any(stop, timeout_s=OPEN_RETRY_S)
     return None
 
 

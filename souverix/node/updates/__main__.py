@@ -18,7 +18,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from souverix.node.errors import with_exit_code
+from souverix.node.errors import run_or_exit
 from souverix.node.logs import set_up_logs
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.state_format import check_state_format
@@ -90,4 +90,4 @@ def _input_ends(timeout_s: float) -> bool:
 
 
 if __name__ == "__main__":
-    with_exit_code(lambda: main(sys.argv[1:]), "souverix-updates")
+    run_or_exit(lambda: main(sys.argv[1:]), "souverix-updates")

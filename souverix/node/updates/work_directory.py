@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from souverix.node.host.erasing import erase, replace_by_link
+from souverix.node.host.erasing import erase, replace_with_symlink
 from souverix.node.storage import tmpfs
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.node_secrets import NodeSecrets
@@ -95,7 +95,7 @@ class WorkDirectory:
         file = directory.path / ".wanted.json"
         write_durably(file, config, private=True)
         directory.save()
-        replace_by_link(self.config_file, file)
+        replace_with_symlink(self.config_file, file)
 
     def updater_directory(self) -> Path:
         """Returns the directory for the updater's own files, and creates it if necessary. Raises OSError."""

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from souverix.agent.v1 import action_pb2
-from souverix.node.clock import first_set, timestamp
+from souverix.node.clock import timestamp, wait_for_any
 from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import Policy
@@ -163,7 +163,7 @@ class Applier:
                 try:
                     async with self._lock:
                         # The content of a version can take hours to arrive.
-                        replaced = first_set(stop, self._received, timeout_s=None)
+                        replaced = wait_for_any(stop, self._received, timeout_s=None)
                         await first_done(self._reconcile(self._desired), replaced)
                 except AgentError as error:
                     cause = str(error)
@@ -172,7 +172,7 @@ class Applier:
                     events = self.reporter.events
                     events.emit("desired_state_not_applied", cause, severity=WARNING)
                 last_cause = cause
-            await first_set(stop, self._received, timeout_s=CHECK_S)
+            await wait_for_any(stop, self._received, timeout_s=CHECK_S)
 
     async def _reconcile(self, desired: action_pb2.ResolvedConfig) -> None:
         """Brings the node to its desired state where it differs."""

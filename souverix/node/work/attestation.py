@@ -16,11 +16,17 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from souverix.agent.v1.nodelink_pb2 import AttestationChallenge, AttestationStatement
-from souverix.node.clock import Clock, first_set, timestamp
+from souverix.node.clock import Clock, timestamp, wait_for_any
 from souverix.node.errors import StateUnavailable
 from souverix.node.host.inventory import Host
-from souverix.node.host.measurements import UNREADABLE, Part, Register, files_register, text_part
-from souverix.node.host.sbom import sbom_value
+from souverix.node.host.measurements import (
+    UNREADABLE,
+    Register,
+    RegisterPart,
+    measure_files,
+    measure_text,
+)
+from souverix.node.host.sbom import build_sbom_blob
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.configuration import ConfigurationStore
@@ -89,7 +95,7 @@ class Attestations:
     async def run(self, stop: asyncio.Event) -> None:
         """Answer challenges until `stop` is set."""
         while not stop.is_set():
-            await first_set(stop, self._challenged, timeout_s=None)
+            await wait_for_any(stop, self._challenged, timeout_s=None)
             self._challenged.clear()
             challenge, self._challenge = self._challenge, None
             if challenge is None or stop.is_set():
@@ -116,7 +122,7 @@ class Attestations:
         def measure() -> None:
             registers = [*self.host.registers(), configuration, self._measured_packages()]
             if self.settings.measured_files:
-                registers.append(files_register(self.settings.measured_files))
+                registers.append(measure_files(self.settings.measured_files))
             add_registers(statement, registers)
 
         await asyncio.to_thread(measure)
@@ -127,7 +133,7 @@ class Attestations:
             except TpmUnavailableError:
                 if not pauses_s:
                     raise
-                await first_set(stop, self._challenged, timeout_s=pauses_s.pop(0))
+                await wait_for_any(stop, self._challenged, timeout_s=pauses_s.pop(0))
                 if stop.is_set() or self._challenged.is_set():
                     raise
             else:
@@ -152,12 +158,12 @@ class Attestations:
         """Returns a register with one part for each component that has a configuration, sorted by name."""
         managed = await self.components.configurations()
         parts = [
-            Part(name, NOT_INSPECTED) if config is None else text_part(name, config)
+            RegisterPart(name, NOT_INSPECTED) if config is None else measure_text(name, config)
             for name, config in managed.items()
             if config != ""
         ]
         parts += [
-            Part(name, _bytes_of(self.configuration.config_hash(name)) or UNREADABLE)
+            RegisterPart(name, _bytes_of(self.configuration.config_hash(name)) or UNREADABLE)
             for name in self.configuration.names
             if name not in managed
         ]
@@ -165,9 +171,9 @@ class Attestations:
 
     def _measured_packages(self) -> Register:
         """The digest of the host's SBOM."""
-        sbom = sbom_value(self.host.packages(), self.host.inventory().os)
+        sbom = build_sbom_blob(self.host.packages(), self.host.inventory().os)
         digest = UNREADABLE if sbom is None else _bytes_of(sbom.reference.digest)
-        return Register("packages", (Part("sbom", digest),))
+        return Register("packages", (RegisterPart("sbom", digest),))
 
 
 def _bytes_of(digest: str) -> bytes:

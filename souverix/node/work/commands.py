@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.clock import US_PER_S, first_set, timestamp
+from souverix.node.clock import US_PER_S, timestamp, wait_for_any
 from souverix.node.errors import (
     CommandRefused,
     DiskUnwritable,
@@ -149,7 +149,7 @@ class Commands:
                 except StateUnavailable as error:
                     self._log.error("ledger_unavailable", cause=error)
                     pause_s = STORAGE_RETRY_S
-                await first_set(stop, self._wake, timeout_s=pause_s)
+                await wait_for_any(stop, self._wake, timeout_s=pause_s)
 
     async def _execute(
         self, entry: Entry, stop: asyncio.Event, long_running: asyncio.TaskGroup

@@ -17,7 +17,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TypeVar
 
-from souverix.node.clock import first_set, timestamp
+from souverix.node.clock import timestamp, wait_for_any
 from souverix.node.errors import DiskUnwritable, StateUnavailable, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.updates.declaration import (
@@ -303,7 +303,7 @@ class Components:
         known, values = self._fingerprint(records), SteadyValues(_values_in(records))
         self._report_ended(records, ended)
         while self.is_used and not stop.is_set():
-            await first_set(stop, timeout_s=POLL_S)
+            await wait_for_any(stop, timeout_s=POLL_S)
             if self.applications.updaters:
                 self.applications.reload()
             records = self._records()

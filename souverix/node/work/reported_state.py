@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from souverix.node.clock import US_PER_S, span_s
+from souverix.node.clock import US_PER_S, to_seconds
 from souverix.v1 import node_pb2, options_pb2
 
 MIN_CLOCK_STEP_S = 60
@@ -32,7 +32,7 @@ def _host_start_s(state: node_pb2.ActualState) -> float | None:
     """When the host was started, by its own clock. It moves when the host is started again, or its clock is set."""
     if not state.runtime.HasField("uptime"):
         return None
-    return state.report_time.ToMicroseconds() / US_PER_S - span_s(state.runtime.uptime)
+    return state.report_time.ToMicroseconds() / US_PER_S - to_seconds(state.runtime.uptime)
 
 
 def _runtime_value(name: str, state: node_pb2.ActualState) -> Any:

@@ -11,9 +11,15 @@ from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.known_good import extract_known_good_state
-from souverix.node.clock import US_PER_S, Clock, first_set, timestamp
+from souverix.node.clock import US_PER_S, Clock, timestamp, wait_for_any
 from souverix.node.errors import StateUnavailable
-from souverix.node.host.inventory import Host, Observed, change_digest, evaluate_health, observe
+from souverix.node.host.inventory import (
+    Host,
+    ObservedInventory,
+    change_digest,
+    evaluate_health,
+    observe,
+)
 from souverix.node.host.packages import Blob
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
@@ -83,7 +89,7 @@ class Reporter:
                 self._log.error("report_write_failed", cause=error)
             self.is_working = False
             pause_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.chance() - 1))
-            await first_set(stop, self._requested, timeout_s=pause_s)
+            await wait_for_any(stop, self._requested, timeout_s=pause_s)
 
     def report_soon(self) -> None:
         """Look at the node soon, and not only after the interval."""
@@ -105,7 +111,7 @@ class Reporter:
         """Returns the date at which the monotonic clock began. It moves when the wall clock is set."""
         return self.clock.wall_us() / US_PER_S - self.clock.monotonic_s()
 
-    async def report_inventory(self, *, always: bool = False) -> Observed:
+    async def report_inventory(self, *, always: bool = False) -> ObservedInventory:
         """Inspect the host, and report it if it has changed or `always` is set. Raises StateUnavailable."""
         observed = await asyncio.to_thread(self._observe)
         self._health = evaluate_health(observed.inventory)
@@ -116,7 +122,7 @@ class Reporter:
             self.identity.store_reported_inventory(digest, observed.inventory.firmware_version)
         return observed
 
-    def _observe(self) -> Observed:
+    def _observe(self) -> ObservedInventory:
         observed, logs = observe(self.host, self.clock.wall_us()), self.collected_logs()
         if logs is not None:
             observed.inventory.blobs.append(logs.reference)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from souverix.agent.v1.action_pb2 import ResolvedConfig
-from souverix.node.clock import first_set
+from souverix.node.clock import wait_for_any
 from souverix.node.errors import StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ConfigurationStore
@@ -66,7 +66,7 @@ class SentSecrets:
     async def run(self, stop: asyncio.Event, report: Callable[[], None]) -> None:
         """Calls `restore` until `stop` is set, and `report` if that has changed something."""
         while self._credentials is not None and not stop.is_set():
-            await first_set(stop, timeout_s=CHECK_S)
+            await wait_for_any(stop, timeout_s=CHECK_S)
             if await first_done(stop.wait(), self.restore()) and not stop.is_set():
                 report()
         self._stopped.set()

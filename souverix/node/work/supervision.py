@@ -6,7 +6,7 @@ import asyncio
 import sys
 from pathlib import Path
 
-from souverix.node.clock import first_set
+from souverix.node.clock import wait_for_any
 from souverix.node.logs import EventLog
 
 RESTART_S = 5.0
@@ -30,7 +30,7 @@ async def supervise_updater(settings_file: Path, state_dir: Path, stop: asyncio.
         stopped.cancel()
         if ended.done():
             EventLog().error("updater_exited", exit_code=process.returncode)
-            await first_set(stop, timeout_s=RESTART_S)
+            await wait_for_any(stop, timeout_s=RESTART_S)
         elif process.stdin is not None:
             process.stdin.close()  # This program may go on for long, to wipe the node.
             await asyncio.wait((ended,), timeout=END_GRACE_S)

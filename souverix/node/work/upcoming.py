@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from souverix.agent.v1 import action_pb2
-from souverix.node.clock import first_set
+from souverix.node.clock import wait_for_any
 from souverix.node.errors import AgentError
 from souverix.node.logs import EventLog
 from souverix.node.updates.states import FINAL
@@ -60,14 +60,14 @@ class UpcomingContent:
             elif self._components.upcoming:
                 try:
                     async with self._fetching:
-                        ended = first_set(stop, self._interrupted, timeout_s=None)
+                        ended = wait_for_any(stop, self._interrupted, timeout_s=None)
                         await first_done(self._fetch_all(), ended)
                     pause_s = FIRST_PAUSE_S
                 except (PayloadError, OSError, AgentError) as error:
                     self._log.warning("upcoming_content_not_fetched", cause=error)
                     wait_s = random.uniform(pause_s / 2, pause_s)  # noqa: S311 it is no secret
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
-            await first_set(stop, self._interrupted, timeout_s=wait_s)
+            await wait_for_any(stop, self._interrupted, timeout_s=wait_s)
 
     def _is_busy(self) -> bool:
         missing_content = any(

@@ -21,7 +21,7 @@ from typing import Final
 from souverix.agent.v1 import join_pb2
 from souverix.formats.data_directory import FORMAT_FILE
 from souverix.join.errors import JoinRefused, JoinUnavailable
-from souverix.node.clock import first_set
+from souverix.node.clock import wait_for_any
 from souverix.node.errors import AgentError, StateDirUnusable
 from souverix.node.host.erasing import erase
 from souverix.node.link.certificates import AgentCertificate
@@ -88,7 +88,7 @@ async def watch_for_order(
 ) -> None:
     """Asks for an order whenever a controller has refused the node's identity. Sets `stop` once there is one."""
     while not stop.is_set():
-        await first_set(stop, refused, timeout_s=None)
+        await wait_for_any(stop, refused, timeout_s=None)
         refused.clear()
         try:
             order, domain = await wipe_order(enrollment, certificate.current())
@@ -103,7 +103,7 @@ async def watch_for_order(
         else:
             stop.set()
             return
-        await first_set(stop, timeout_s=ORDER_POLL_S)
+        await wait_for_any(stop, timeout_s=ORDER_POLL_S)
 
 
 async def _build_order(

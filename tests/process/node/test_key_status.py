@@ -8,7 +8,7 @@ import pytest
 
 from souverix.diagnosis.findings import CheckOutcome
 from souverix.join.pending_key import TPM_KEYS_FILE
-from souverix.node.key_status import key_finding
+from souverix.node.key_status import diagnose_key
 from souverix.node.link.link_status import LinkStatus
 from souverix.node.link.status_socket import ask_agent, ask_key_file, telling_status
 from souverix.tpm.keys import NodeKeys
@@ -18,18 +18,18 @@ from tools.lab.swtpm import Swtpm
 
 def test_a_key_in_a_file_and_a_move_that_waits(tmp_path: Path) -> None:
     file = tmp_path / "identity.pem"
-    assert key_finding(file).message.startswith("unknown: ")
+    assert diagnose_key(file).message.startswith("unknown: ")
     file.write_bytes(to_pem(new_tls_key()))
-    assert key_finding(file).message == f"in the file {file}"
+    assert diagnose_key(file).message == f"in the file {file}"
     (tmp_path / TPM_KEYS_FILE).touch()
-    assert key_finding(file).outcome is CheckOutcome.WARNING
+    assert diagnose_key(file).outcome is CheckOutcome.WARNING
 
 
 def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> None:
     swtpm, file = new_tpm(), tmp_path / "identity.pem"
     file.write_bytes(NodeKeys.create(swtpm.tpm).to_pem())
     assert (
-        key_finding(file).message
+        diagnose_key(file).message
         == f"in the TPM at {swtpm.path}, endorsement key {swtpm.fingerprints[0]}"
     )
     for fault, cure in (
@@ -38,7 +38,7 @@ def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_pat
         (swtpm.stop, "do not clear"),
     ):
         fault()
-        found = key_finding(file)
+        found = diagnose_key(file)
         assert found.outcome is CheckOutcome.FAILED
         assert cure in found.cure
 

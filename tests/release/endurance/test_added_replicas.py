@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.link.addresses import FILE
+from souverix.node.link.addresses import ADDRESSES_FILE
 from tests.process.ctl import Ctl, run_controller
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
@@ -71,7 +71,7 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(
         run_controller("health", config, "--wait", "90")
 
     def learned(state_dir: str) -> list[str]:
-        file = directory / state_dir / FILE
+        file = directory / state_dir / ADDRESSES_FILE
         return json.loads(file.read_text())["learned"]["controllers"] if file.exists() else []
 
     def upload(name: str) -> str:

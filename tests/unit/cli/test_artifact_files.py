@@ -11,7 +11,7 @@ import pytest
 from souverix.cli.commands.supply.artifacts import compute_expected_measurements, extract_signature
 from souverix.client.errors import BadInput
 from souverix.node.host import measurements
-from souverix.node.host.measurements import files_register, program_register
+from souverix.node.host.measurements import measure_agent_code, measure_files
 from souverix.trust.agent_proofs import extended
 
 SIGNATURE = bytes(range(256)) * 2
@@ -47,8 +47,8 @@ def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
     )
     (file,) = expected.files
     digest = bytes.fromhex(file.digest.removeprefix("sha256:"))
-    assert extended([digest]) == files_register([file.name]).value
-    program = f"sha256:{program_register(root).value.hex()}"
+    assert extended([digest]) == measure_files([file.name]).value
+    program = f"sha256:{measure_agent_code(root).value.hex()}"
     found = [(each.register, each.value) for each in expected.registers]
     assert found == [("agent.program", program), ("kernel", value)]
 

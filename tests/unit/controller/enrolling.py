@@ -14,7 +14,7 @@ from controller.app import run_replica
 from controller.config.file import load_config
 from controller.replica.replica import Replica
 from souverix.agent.v1 import join_pb2
-from souverix.join.listener import Issued, Pinned
+from souverix.join.listener import IssuedChain, PinnedRoots
 from souverix.trust.authority import new_request
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import write_identity, write_roots
@@ -48,8 +48,8 @@ class Enrolling:
         return self.federation.enrollment_address(DOMAIN)
 
     @property
-    def pinned(self) -> Pinned:
-        return Pinned(fingerprint=self.federation.certificates.root_fingerprint)
+    def pinned(self) -> PinnedRoots:
+        return PinnedRoots(fingerprint=self.federation.certificates.root_fingerprint)
 
     async def token(self, kind: Any = NODE, **spec: Any) -> str:
         """Creates a token and returns its secret."""
@@ -112,7 +112,7 @@ async def enrolling(federation: LocalFederation) -> AsyncIterator[Enrolling]:
             )
 
 
-def kept(directory: Path, key: TlsKey, issued: Issued) -> Path:
+def kept(directory: Path, key: TlsKey, issued: IssuedChain) -> Path:
     """Stores an issued certificate, as a machine does."""
     directory.mkdir(parents=True, exist_ok=True)
     write_roots(directory, issued.roots)

@@ -10,10 +10,10 @@ from souverix.dial.proxies import Proxy
 from souverix.dial.routes import (
     MAX_TARGETS,
     MIN_STAGGER_S,
-    OTHER_WAY_DELAY_S,
-    History,
-    Race,
+    OTHER_TRANSPORT_DELAY_S,
+    ConnectionRace,
     Route,
+    RouteHistory,
     is_usable_hint,
     routes_to,
 )
@@ -25,10 +25,10 @@ PROXIED = Route(NAME, NAME, Proxy("proxy.example:3128"))
 
 
 def starts(
-    history: History, routes: Sequence[Route], for_s: int, failing: Collection[Route] = ()
+    history: RouteHistory, routes: Sequence[Route], for_s: int, failing: Collection[Route] = ()
 ) -> list[tuple[float, Route]]:
     """When each attempt starts, if the `failing` ones fail at once and all others hang."""
-    race, running, started = Race(history), dict[Route, float](), []
+    race, running, started = ConnectionRace(history), dict[Route, float](), []
     for now_s in range(for_s):
         while (route := race.next(routes, running, now_s)) is not None:
             started.append((float(now_s), route))
@@ -45,15 +45,23 @@ def test_the_families_of_a_name_alternate_and_are_bounded() -> None:
 
 
 def test_a_route_that_hangs_is_joined_by_the_next_and_is_never_started_twice() -> None:
-    assert starts(History(), [A, B, C], 120) == [(0, A), (MIN_STAGGER_S, B), (3 * MIN_STAGGER_S, C)]
+    assert starts(RouteHistory(), [A, B, C], 120) == [
+        (0, A),
+        (MIN_STAGGER_S, B),
+        (3 * MIN_STAGGER_S, C),
+    ]
 
 
 def test_a_route_that_fails_delays_nothing() -> None:
-    assert starts(History(), [A, B, PROXIED], 1, failing={A, B}) == [(0, A), (0, B), (0, PROXIED)]
+    assert starts(RouteHistory(), [A, B, PROXIED], 1, failing={A, B}) == [
+        (0, A),
+        (0, B),
+        (0, PROXIED),
+    ]
 
 
 def test_a_route_that_failed_is_tried_again_while_another_hangs() -> None:
-    assert [at_s for at_s, route in starts(History(), [A, B], 35, {B}) if route == B] == [
+    assert [at_s for at_s, route in starts(RouteHistory(), [A, B], 35, {B}) if route == B] == [
         2,
         6,
         14,
@@ -63,31 +71,31 @@ def test_a_route_that_failed_is_tried_again_while_another_hangs() -> None:
 
 
 def test_a_slow_link_gets_one_handshake_once_it_is_known() -> None:
-    history = History()
+    history = RouteHistory()
     history.connected(A, handshake_s=4)
     assert starts(history, [A, B], 8) == [(0, A)]
 
 
 def test_an_overloaded_controller_is_not_dialled_by_a_second_way() -> None:
-    history = History()
+    history = RouteHistory()
     history.connected(A, handshake_s=0.01)
     history.ended(A)
-    assert starts(history, [A6, A, PROXIED], 31) == [(0, A), (OTHER_WAY_DELAY_S, A6)]
+    assert starts(history, [A6, A, PROXIED], 31) == [(0, A), (OTHER_TRANSPORT_DELAY_S, A6)]
 
 
 def test_the_direct_route_comes_before_the_proxy() -> None:
-    assert History().ordered([PROXIED, A])[0] == A
+    assert RouteHistory().ordered([PROXIED, A])[0] == A
 
 
 def test_refusals_of_standbys_do_not_move_a_caller_to_the_proxy() -> None:
-    history, routes = History(), [A, B, PROXIED]
+    history, routes = RouteHistory(), [A, B, PROXIED]
     history.connected(A, 0.01)
     assert [history.refused(each, "", routes) for each in (A, B)] == [True, False]
     assert history.ordered(routes) == routes
 
 
 def test_a_hint_moves_a_configured_route_to_the_front_and_adds_another_behind_them() -> None:
-    history, other = History(), Route("other.example:7400", "10.0.1.1:7400")
+    history, other = RouteHistory(), Route("other.example:7400", "10.0.1.1:7400")
     assert history.refused(A, C.target, [A, B, C])
     assert history.ordered([A, B, C, *routes_to(NAME, [C.target], is_hinted=True)]) == [C, B, A]
     (unknown,) = routes_to(NAME, ["10.9.9.9:7400"], is_hinted=True)
@@ -96,9 +104,9 @@ def test_a_hint_moves_a_configured_route_to_the_front_and_adds_another_behind_th
 
 def test_a_round_ends_with_the_standby_that_still_names_a_dead_leader() -> None:
     """Otherwise there is nothing left to dial, and the caller gets "no address" instead of the standby's answer."""
-    history = History()
+    history = RouteHistory()
     for routes in ([A, B], [A, B, *routes_to(NAME, [A.target], is_hinted=True)]):
-        Race(history).failed(A)
+        ConnectionRace(history).failed(A)
         history.connected(B, 0.01)
         assert not history.refused(B, A.target, routes)
 
@@ -126,10 +134,10 @@ def test_a_hint_is_checked(hint: str, uses_tls: bool, is_usable: bool) -> None:
 def test_a_round_ends_whatever_listeners_hint_and_each_has_had_its_turn(
     hints: list[int], count: int
 ) -> None:
-    history, asked = History(), []
+    history, asked = RouteHistory(), []
     configured = routes = routes_to(NAME, [f"10.0.0.{n + 1}:7400" for n in range(count)])
     for hint in (f"10.0.0.{n}:7400" for n in hints):
-        route = Race(history).next(routes, {}, 0)
+        route = ConnectionRace(history).next(routes, {}, 0)
         if route is None:
             break
         asked.append(route)

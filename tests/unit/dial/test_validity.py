@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from souverix.dial.validity import why_not_valid
+from souverix.dial.validity import find_validity_problem
 from souverix.trust.authority import new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.keys import new_tls_key
@@ -21,6 +21,6 @@ SECOND = timedelta(seconds=1)
 def test_it_agrees_with_the_library_in_both_encodings_of_times(made_at: datetime) -> None:
     (root,) = new_root(new_tls_key(), "fleet.example", "global", made_at).certificates
     pem, begins, ends = to_pem([root]), root.not_valid_before_utc, root.not_valid_after_utc
-    assert why_not_valid(pem, begins) == why_not_valid(pem, ends) == ""
-    assert why_not_valid(pem, ends + SECOND) == f"our certificate expired at {ends:%FT%TZ}"
-    assert f"valid only from {begins:%FT%TZ}" in why_not_valid(pem, begins - SECOND)
+    assert find_validity_problem(pem, begins) == find_validity_problem(pem, ends) == ""
+    assert find_validity_problem(pem, ends + SECOND) == f"our certificate expired at {ends:%FT%TZ}"
+    assert f"valid only from {begins:%FT%TZ}" in find_validity_problem(pem, begins - SECOND)

@@ -9,9 +9,9 @@ import pytest
 
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
-from souverix.join.child import grant_in, read_request, request_text, signed
+from souverix.join.child import format_request_file, parse_grant, read_request, sign_grant
 from souverix.join.errors import JoinRefused
-from souverix.join.token import Token, find_token, given_token
+from souverix.join.token import Token, find_token, read_token_options
 from souverix.trust.authority import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
@@ -31,7 +31,10 @@ TOKEN = Token(
 
 
 def test_a_token_is_found_in_its_file_and_not_shown_by_accident() -> None:
-    assert given_token("", io.StringIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n")) == TOKEN
+    assert (
+        read_token_options("", io.StringIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n"))
+        == TOKEN
+    )
     assert "5a5a" not in repr(TOKEN)
 
 
@@ -56,7 +59,7 @@ def test_a_token_for_another_command_names_that_one() -> None:
 
 def test_a_request_is_read_again_and_a_token_alone_is_none() -> None:
     request = join_pb2.JoinControllerRequest(token=TOKEN.secret, signing_key=bytes(32))
-    assert read_request(io.StringIO(request_text(TOKEN, request))) == (TOKEN, request)
+    assert read_request(io.StringIO(format_request_file(TOKEN, request))) == (TOKEN, request)
     with pytest.raises(JoinRefused, match="no request"):
         read_request(io.StringIO(TOKEN.text))
 
@@ -64,9 +67,9 @@ def test_a_request_is_read_again_and_a_token_alone_is_none() -> None:
 def test_nothing_in_an_answer_can_be_changed_on_its_way() -> None:
     parent = new_root(new_tls_key(), "fleet.example", "global", utc_now())
     grant = join_pb2.ChildGrant(certificates=[b"", to_der(parent.certificate)], backup_key="ours")
-    answer = signed(grant, parent.key).SerializeToString()
-    assert grant_in(answer) == grant
-    forged = signed(grant, new_tls_key()).SerializeToString()
+    answer = sign_grant(grant, parent.key).SerializeToString()
+    assert parse_grant(answer) == grant
+    forged = sign_grant(grant, new_tls_key()).SerializeToString()
     for changed in (answer.replace(b"ours", b"mine"), answer[:-1], forged, b""):
         with pytest.raises(JoinRefused, match="not signed by the parent"):
-            grant_in(changed)
+            parse_grant(changed)

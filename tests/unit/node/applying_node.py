@@ -9,7 +9,7 @@ from pathlib import Path
 
 from souverix.agent.v1 import action_pb2
 from souverix.fleetsim.host import SyntheticHost
-from souverix.node.clock import first_set
+from souverix.node.clock import wait_for_any
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
@@ -59,7 +59,7 @@ class Node:
     async def _fetch(self, digest: str, directory: Path) -> None:
         self.asked.append(digest)
         if self.error:
-            await first_set(asyncio.Event(), timeout_s=self.fails_after_s)
+            await wait_for_any(asyncio.Event(), timeout_s=self.fails_after_s)
             raise self.error
         if digest == SLOW:
             await asyncio.Event().wait()

@@ -9,7 +9,7 @@ import pytest
 
 from souverix.dial.learning import MAX_REPLICAS
 from souverix.dial.routes import Route
-from souverix.node.link.addresses import FILE, AddressBook
+from souverix.node.link.addresses import ADDRESSES_FILE, AddressBook
 from souverix.node.link.dialling import DialPlan
 from souverix.node.settings import Settings
 from souverix.trust.files import TrustFiles
@@ -78,7 +78,7 @@ def test_what_cannot_lead_to_the_controller_is_not_learned(settings: Settings) -
     book = AddressBook(settings)
     tell(book, A, "0.0.0.0:7443", "[::]:7443", "127.0.0.1:7443", "unix:/run/x", "b.example:0", "")
     assert book.controllers == [A]
-    assert not Path(settings.state_dir, FILE).exists()
+    assert not Path(settings.state_dir, ADDRESSES_FILE).exists()
 
 
 def test_without_tls_nothing_beyond_this_host_is_learned(settings: Settings) -> None:
@@ -107,7 +107,7 @@ def test_edited_settings_and_a_damaged_file_leave_the_configured_addresses(
     tell(AddressBook(settings), A, B)
     assert AddressBook(replace(settings, controllers=(RELAY,))).controllers == [RELAY]
     for content in ("", "[1]", "7", '{"configured": ["no address"]}'):
-        Path(settings.state_dir, FILE).write_text(content)
+        Path(settings.state_dir, ADDRESSES_FILE).write_text(content)
         assert AddressBook(settings).controllers == [A]
 
 

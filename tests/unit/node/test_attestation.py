@@ -15,12 +15,12 @@ from souverix.node.host.linux_host import PROGRAM_ROOT, LinuxHost
 from souverix.node.host.measurements import (
     MAX_FILE_BYTES,
     UNREADABLE,
-    Part,
     Register,
-    file_part,
-    files_register,
-    program_register,
-    text_part,
+    RegisterPart,
+    measure_agent_code,
+    measure_file,
+    measure_files,
+    measure_text,
 )
 from souverix.node.work.attestation import sign
 from souverix.trust.agent_proofs import Attester
@@ -33,42 +33,42 @@ def test_a_register_starts_from_zeros_and_each_part_extends_it() -> None:
     assert Register("r", ()).value == bytes(32)
     first, second = b"\x01" * 32, b"\x02" * 32
     once = hashlib.sha256(bytes(32) + first).digest()
-    assert Register("r", (Part("a", first),)).value == once
+    assert Register("r", (RegisterPart("a", first),)).value == once
     twice = hashlib.sha256(once + second).digest()
-    assert Register("r", (Part("a", first), Part("b", second))).value == twice
-    assert Register("r", (Part("b", second), Part("a", first))).value != twice
+    assert Register("r", (RegisterPart("a", first), RegisterPart("b", second))).value == twice
+    assert Register("r", (RegisterPart("b", second), RegisterPart("a", first))).value != twice
 
 
 def test_a_file_is_measured_by_its_content(tmp_path: Path) -> None:
     file = tmp_path / "sshd_config"
     file.write_bytes(b"PermitRootLogin no\n")
-    before = files_register([str(file)])
-    assert before.parts[0] == Part(str(file), hashlib.sha256(file.read_bytes()).digest())
+    before = measure_files([str(file)])
+    assert before.parts[0] == RegisterPart(str(file), hashlib.sha256(file.read_bytes()).digest())
     file.write_bytes(b"PermitRootLogin yes\n")
-    assert files_register([str(file)]).value != before.value
+    assert measure_files([str(file)]).value != before.value
     file.unlink()
-    assert files_register([str(file)]).parts[0].digest == UNREADABLE
+    assert measure_files([str(file)]).parts[0].digest == UNREADABLE
 
 
 def test_a_file_that_is_too_large_counts_as_unreadable(tmp_path: Path) -> None:
     file = tmp_path / "image"
     with file.open("wb") as sparse:
         sparse.truncate(MAX_FILE_BYTES + 1)
-    assert file_part(file, "image").digest == UNREADABLE
+    assert measure_file(file, "image").digest == UNREADABLE
 
 
 def test_what_cannot_be_read_is_not_taken_for_something_empty() -> None:
-    assert text_part("cmdline", "").digest == UNREADABLE
-    assert text_part("cmdline", "quiet").digest == hashlib.sha256(b"quiet").digest()
+    assert measure_text("cmdline", "").digest == UNREADABLE
+    assert measure_text("cmdline", "quiet").digest == hashlib.sha256(b"quiet").digest()
 
 
 def test_the_programs_files_are_measured_by_name() -> None:
-    register = program_register(PROGRAM_ROOT)
+    register = measure_agent_code(PROGRAM_ROOT)
     names = [part.name for part in register.parts]
     assert "souverix/node/host/measurements.py" in names
     assert "souverix/agent/v1/nodelink_pb2.py" in names
     digest = hashlib.sha256((PROGRAM_ROOT / "souverix/node/link/link.py").read_bytes()).digest()
-    assert Part("souverix/node/link/link.py", digest) in register.parts
+    assert RegisterPart("souverix/node/link/link.py", digest) in register.parts
 
 
 def test_a_host_measures_what_runs_on_it(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_a_host_measures_what_runs_on_it(tmp_path: Path) -> None:
 def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:
     statement = nodelink_pb2.AttestationStatement(nonce=b"\x01" * 32)
     statement.time.seconds, statement.time.nanos = 1_800_000_000, 5
-    for register in (Register("a", ()), Register("b", (Part("x", b"\x01" * 32),))):
+    for register in (Register("a", ()), Register("b", (RegisterPart("x", b"\x01" * 32),))):
         added = statement.registers.add(name=register.name, value=register.value)
         for part in register.parts:
             added.events.add(name=part.name, digest=part.digest)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.node.errors import DiskUnwritable, SettingsInvalid, with_exit_code
+from souverix.node.errors import DiskUnwritable, SettingsInvalid, run_or_exit
 from souverix.trust.errors import FilesUnusable
 
 
@@ -19,6 +19,6 @@ def test_a_failure_is_one_line_with_its_cause_however_deep_in_tasks(
         raise ExceptionGroup("tasks", [ExceptionGroup("tasks of one", [failure])])
 
     with pytest.raises(SystemExit) as ended:
-        with_exit_code(fail)
+        run_or_exit(fail)
     assert ended.value.code == code
     assert capsys.readouterr().err == "souverix-node: why\n"

@@ -10,7 +10,7 @@ from souverix.node.host.packages import (
     DebianPackage,
     Packages,
     PythonPackage,
-    packages_value,
+    build_packages_blob,
     parse_dpkg_status,
     python_packages,
     split_into_chunks,
@@ -108,14 +108,14 @@ def test_an_empty_or_foreign_file_gives_nothing() -> None:
 
 def test_the_list_is_one_canonical_document_named_by_its_digest() -> None:
     packages = Packages((DebianPackage("a", "all", "1"),), (PythonPackage("b", "2"),))
-    value = packages_value(packages)
+    value = build_packages_blob(packages)
     assert value is not None
     assert list(value.chunks) == [value.reference.digest]
     assert json.loads(value.chunks[value.reference.digest]) == {
         "debian": [{"architecture": "all", "name": "a", "version": "1"}],
         "python": [{"name": "b", "version": "2"}],
     }
-    assert value == packages_value(packages)
+    assert value == build_packages_blob(packages)
 
 
 def test_a_long_list_is_cut_into_chunks_that_join_again() -> None:
@@ -130,7 +130,7 @@ def test_a_long_list_is_cut_into_chunks_that_join_again() -> None:
 
 def test_an_unreasonable_list_is_left_out() -> None:
     packages = Packages(tuple(DebianPackage(f"p{n}", "all", "1" * 900_000) for n in range(20)))
-    assert packages_value(packages) is None
+    assert build_packages_blob(packages) is None
 
 
 def test_python_packages_are_those_that_the_standard_library_finds() -> None:

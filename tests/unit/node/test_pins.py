@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from souverix.node.diagnosis.pins import warnings_about_pins
+from souverix.node.diagnosis.pins import find_pin_warnings
 from souverix.node.settings import checked
 from souverix.node.updates.pin_files import OFFERED_FILE
 from souverix.node.work.pins import OfferedSuccessions
@@ -28,7 +28,7 @@ def test_unusable_pins_and_components_without_a_signer_are_named(tmp_path: Path)
     file = tmp_path / "node.pins.toml"
 
     def warnings(by_service: bool = False) -> str:
-        found = warnings_about_pins(
+        found = find_pin_warnings(
             tmp_path / "node.toml", replace(settings, use_updater_service=by_service)
         )
         return "; ".join(each.message for each in found)

@@ -10,7 +10,7 @@ from cyclonedx.validation.json import JsonStrictValidator
 from souverix.node.host import sbom
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import Blob, DebianPackage, Packages, PythonPackage
-from souverix.node.host.sbom import sbom_value
+from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1 import observation_pb2
 
 DEBIAN = observation_pb2.OperatingSystem(
@@ -34,7 +34,7 @@ def test_packages_are_components_with_package_urls() -> None:
         (PythonPackage("Foo_Bar", "1.0"),),
     )
 
-    document = document_of(sbom_value(packages, DEBIAN))
+    document = document_of(build_sbom_blob(packages, DEBIAN))
 
     libssl, foo = document["components"]
     assert libssl["purl"] == "pkg:deb/debian/libssl3@3.0.11-1~deb12u2?arch=amd64"
@@ -46,7 +46,7 @@ def test_packages_are_components_with_package_urls() -> None:
 def test_the_document_says_which_kinds_of_packages_it_covers() -> None:
     def covers(*packages: DebianPackage) -> Any:
         found = Packages(packages, (PythonPackage("x", "1"),))
-        return document_of(sbom_value(found, DEBIAN))["metadata"]["properties"]
+        return document_of(build_sbom_blob(found, DEBIAN))["metadata"]["properties"]
 
     assert covers(DebianPackage("bash", "amd64", "5")) == [
         {"name": "souverix:covers", "value": "deb"}
@@ -56,13 +56,13 @@ def test_the_document_says_which_kinds_of_packages_it_covers() -> None:
 
 def test_a_host_that_does_not_say_its_distribution_is_given_none() -> None:
     packages = Packages((DebianPackage("bash", "amd64", "5"),))
-    document = document_of(sbom_value(packages, observation_pb2.OperatingSystem()))
+    document = document_of(build_sbom_blob(packages, observation_pb2.OperatingSystem()))
     assert document["components"][0]["purl"] == "pkg:deb/bash@5?arch=amd64"
 
 
 def test_the_version_of_a_source_package_stands_where_it_is_another() -> None:
     rebuilt = DebianPackage("libssl3", "amd64", "3.0.11-1+b1", "openssl", "3.0.11-1")
-    (component,) = document_of(sbom_value(Packages((rebuilt,)), DEBIAN))["components"]
+    (component,) = document_of(build_sbom_blob(Packages((rebuilt,)), DEBIAN))["components"]
     assert component["properties"] == [
         {"name": "souverix:debian:source", "value": "openssl"},
         {"name": "souverix:debian:source-version", "value": "3.0.11-1"},
@@ -71,7 +71,7 @@ def test_the_version_of_a_source_package_stands_where_it_is_another() -> None:
 
 def test_this_hosts_own_sbom_is_valid_to_the_letter() -> None:
     host = LinuxHost()
-    value = sbom_value(host.packages(), host.inventory().os)
+    value = build_sbom_blob(host.packages(), host.inventory().os)
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(content_of(value)) is None
     assert value is not None
     assert (value.reference.name, value.reference.media_type) == (
@@ -82,16 +82,16 @@ def test_this_hosts_own_sbom_is_valid_to_the_letter() -> None:
 
 def test_hosts_with_the_same_packages_have_the_same_document() -> None:
     packages = Packages((DebianPackage("bash", "amd64", "5.2"),))
-    one, other = sbom_value(packages, DEBIAN), sbom_value(packages, DEBIAN)
+    one, other = build_sbom_blob(packages, DEBIAN), build_sbom_blob(packages, DEBIAN)
     assert one == other
 
 
 def test_distributions_whose_names_are_the_same_stand_once() -> None:
     packages = Packages((), (PythonPackage("Foo.Bar", "1"), PythonPackage("foo-bar", "1")))
-    refs = [c["bom-ref"] for c in document_of(sbom_value(packages, DEBIAN))["components"]]
+    refs = [c["bom-ref"] for c in document_of(build_sbom_blob(packages, DEBIAN))["components"]]
     assert len(refs) == len(set(refs))
 
 
 def test_unreasonably_large_sbom_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sbom, "MAX_SBOM_BYTES", 10)
-    assert sbom_value(Packages((DebianPackage("bash", "amd64", "5"),)), DEBIAN) is None
+    assert build_sbom_blob(Packages((DebianPackage("bash", "amd64", "5"),)), DEBIAN) is None

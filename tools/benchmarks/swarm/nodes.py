@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.fleet.configuration_drift import configuration_hash
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.agent import RUN_BYTES
+from souverix.node.agent import RUN_ID_BYTES
 from souverix.node.clock import US_PER_S, duration, timestamp
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.storage.identity import SOURCE_BYTES
@@ -58,7 +58,7 @@ def description(number: int, authority: Authority) -> dict[str, str]:
         node=node,
         agent_version=AGENT_VERSION,
         source=secrets.token_hex(SOURCE_BYTES),
-        run=secrets.token_hex(RUN_BYTES),
+        run=secrets.token_hex(RUN_ID_BYTES),
         resumption={},
         handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
     )

@@ -41,7 +41,7 @@ from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
-from souverix.node.host.measurements import UNREADABLE, file_part, program_register
+from souverix.node.host.measurements import UNREADABLE, measure_agent_code, measure_file
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.settings.options import option
 from souverix.tpm.efi_programs import authenticode_digest
@@ -554,12 +554,12 @@ def compute_expected_measurements(
                 f"invalid --expect-file {text!r}: expected PATH=FILE with an absolute PATH",
                 "use a value such as /opt/gateway/gateway=build/gateway",
             )
-        digest = file_part(Path(file), path).digest
+        digest = measure_file(Path(file), path).digest
         if digest == UNREADABLE:
             raise BadInput(f"{file} cannot be read, or is too large to be measured by agents")
         expected.files.add(name=path, digest=f"sha256:{digest.hex()}")
     if agent is not None:
-        program = program_register(agent)
+        program = measure_agent_code(agent)
         if not (agent / "souverix" / "node").is_dir():
             raise BadInput(
                 f"{agent} does not contain the agent's Python packages",

@@ -20,11 +20,17 @@ from souverix.cli.commands.trust.authority_files import (
 from souverix.cli.session import Session, Verb
 from souverix.client.contexts import ContextsFile
 from souverix.client.errors import BadInput
-from souverix.join.child import ask_parent, read_request
-from souverix.join.listener import Issued, VerifiedController, answer_of, ask_issuer, check_issued
-from souverix.join.pending_key import KEY_FILE, pending_key
-from souverix.join.replica import ask_leader
-from souverix.join.token import Token, given_token
+from souverix.join.child import read_request, request_child_grant
+from souverix.join.listener import (
+    IssuedChain,
+    VerifiedController,
+    call_join_method,
+    call_token_issuer,
+    check_issued,
+)
+from souverix.join.pending_key import KEY_FILE, load_or_create_pending_key
+from souverix.join.replica import download_replica_backup
+from souverix.join.token import Token, read_token_options
 from souverix.settings.options import option
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import identity_of
@@ -57,7 +63,7 @@ def join(session: Session, token: str, from_file: str) -> None:
     souverixctl auth join --from-file alice.token
     """
     with _open_input(from_file) if from_file else nullcontext() as file:
-        join_token = given_token(token, file)
+        join_token = read_token_options(token, file)
     join_token.require(enrollment_pb2.ENROLLMENT_KIND_USER)
     name, contexts = session.context_name or join_token.domain, ContextsFile.read()
     check_identity_name(name)
@@ -73,7 +79,7 @@ def join(session: Session, token: str, from_file: str) -> None:
     ):
         raise _context_in_use_error(name)
     create_private_directory(directory)
-    key = pending_key(directory)
+    key = load_or_create_pending_key(directory)
     issued = asyncio.run(_request_certificate(join_token, key, name, existing))
     write_roots(directory, issued.roots)
     write_identity(directory, to_pem(key), issued.certificates)
@@ -99,18 +105,18 @@ def _context_in_use_error(context: str) -> BadInput:
 
 async def _request_certificate(
     token: Token, key: TlsKey, context: str, existing: Credentials | None
-) -> Issued:
-    async def send_request(verified: VerifiedController, stub: Any) -> Issued:
+) -> IssuedChain:
+    async def send_request(verified: VerifiedController, stub: Any) -> IssuedChain:
         # Compare trust domains rather than roots, because the root may have been rotated since the last sign-in.
         trust_domain = identity_of(verified.roots[0]).trust_domain
         if existing is not None and existing.identity.trust_domain != trust_domain:
             raise _context_in_use_error(context)
         request = join_pb2.JoinUserRequest(token=token.secret, request=new_request(key))
-        issued = (await answer_of(verified.route, stub.JoinUser, request)).issued
+        issued = (await call_join_method(verified.route, stub.JoinUser, request)).issued
         name = token.details.name
         return check_issued(issued, verified.roots, key, (Kind.USER,), verified.path, name)
 
-    return await ask_issuer(token, send_request, RETRY_WINDOW_S)
+    return await call_token_issuer(token, send_request, RETRY_WINDOW_S)
 
 
 @click.command(
@@ -139,13 +145,13 @@ def admit(session: Session, request: str, out: Path) -> None:
     name = token.details.name
     if isinstance(message, join_pb2.JoinReplicaRequest):
         with create_file_atomically(out) as file:
-            asyncio.run(ask_leader(token, message, file, RETRY_WINDOW_S))
+            asyncio.run(download_replica_backup(token, message, file, RETRY_WINDOW_S))
         outcome, result_fields = (
             f"replica {name} of {token.domain} admitted",
             {"domain": token.domain, "replica": name},
         )
     else:
-        response = asyncio.run(ask_parent(token, message, RETRY_WINDOW_S))
+        response = asyncio.run(request_child_grant(token, message, RETRY_WINDOW_S))
         write_file(out, response, private=False, replace=False)
         outcome, result_fields = f"{name} joined as a child of {token.domain}", {"domain": name}
     if session.output.is_table:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from souverix.node.host.erasing import overwriting
+from souverix.node.host.erasing import overwrite_if_unlinked
 from souverix.templates.rendering import MAX_OUTPUT_BYTES
 
 MAX_COPIED_ENTRIES = 2_000
@@ -84,7 +84,9 @@ class Directory:
             for path, file in differing.items():
                 with self._parent_of(path) as (at, name), contextlib.ExitStack() as stack:
                     if path in secret:
-                        stack.enter_context(overwriting(Path(f"/proc/self/fd/{at}", name)))
+                        stack.enter_context(
+                            overwrite_if_unlinked(Path(f"/proc/self/fd/{at}", name))
+                        )
                     if file is None:
                         os.unlink(name, dir_fd=at)
                     else:

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from souverix.node.host.erasing import overwriting
+from souverix.node.host.erasing import overwrite_if_unlinked
 from souverix.node.updates.config_files.directory import Directory, File, SecretFile
 from souverix.node.updates.config_files.sources import Sources
 from souverix.node.updates.declaration import ComponentSettings
@@ -91,7 +91,7 @@ class ConfigFiles:
             except (ValueError, TypeError, KeyError):  # Its text can show a secret.
                 raise ValueError(f"{self._file} is damaged: delete it") from None
             if secret is not None and self._has_secrets_in_clear:
-                with overwriting(self._file):
+                with overwrite_if_unlinked(self._file):
                     self._store(found)
                 shutil.rmtree(work / "candidate", ignore_errors=True)
             # A directory that the owner no longer allows is left as it is.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.diagnosis.check import warnings_about
+from souverix.node.diagnosis.check import find_config_warnings
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.tpm_secrets import TpmSecrets
@@ -240,10 +240,10 @@ def test_a_directory_that_others_can_write_is_warned_of_and_not_used(node: Node)
     settings = Settings(
         applications=ApplicationSettings(updaters=("files",), directory=str(node.apps))
     )
-    assert not [*warnings_about(settings)]
+    assert not [*find_config_warnings(settings)]
     node.apps.mkdir()
     node.apps.chmod(0o777)
-    assert "others than its owner" in next(warnings_about(settings)).message
+    assert "others than its owner" in next(find_config_warnings(settings)).message
     assert "others than its owner" in node.follow(node.release("1")).reason
 
 

@@ -18,7 +18,7 @@ from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRefused
-from souverix.join.listener import Issued, Pinned, VerifiedController, ask_controller
+from souverix.join.listener import IssuedChain, PinnedRoots, VerifiedController, call_controller
 from souverix.node.link.joining import PendingApproval, enroll, recover
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der
@@ -51,13 +51,13 @@ async def test_a_token_is_good_for_one_certificate(zone: Enrolling, tmp_path: Pa
     token, key = await zone.token(node="edge-7"), new_tls_key()
     issued = await enroll([zone.address], zone.pinned, token, "edge-7", key)
 
-    assert isinstance(issued, Issued)
+    assert isinstance(issued, IssuedChain)
     assert str(identity_of(issued.certificates[0])).endswith("/global/node/edge-7")
     directory = kept(tmp_path / "edge-7", key, issued)
     TrustFiles.in_directory(directory).read().verified(utc_now())
 
     again = await enroll([zone.address], zone.pinned, token, "edge-7", key)
-    assert isinstance(again, Issued)
+    assert isinstance(again, IssuedChain)
     assert again.certificates == issued.certificates
     code = await refused(zone.enroll(token, "edge-7", new_tls_key()))
     assert code == (grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_USED")
@@ -70,7 +70,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     zone: Enrolling,
 ) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
-    assert isinstance(await enroll([zone.address], zone.pinned, token, "edge-7", key), Issued)
+    assert isinstance(await enroll([zone.address], zone.pinned, token, "edge-7", key), IssuedChain)
     now = utc_now()
     authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
     ahead = authority.issue(key.public_key(), Kind.NODE, "edge-7", now + timedelta(days=6))
@@ -80,7 +80,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     await zone.replica.journal().submit(lambda p: p.write(*at, record, principal="user:test"))
 
     again = await enroll([zone.address], zone.pinned, token, "edge-7", key)
-    assert isinstance(again, Issued)
+    assert isinstance(again, IssuedChain)
     check_time(again.certificates[0], now)
 
 
@@ -180,7 +180,7 @@ async def test_who_needs_approval_waits_and_is_let_in_by_a_person(zone: Enrollin
     approved = (await zone.stub.ApproveEnrollment(approval)).enrollment
     assert (approved.decide_principal, approved.reason) == ("user:operator", "mine")
     issued = await enroll([zone.address], zone.pinned, token, "relay-7", key)
-    assert isinstance(issued, Issued)
+    assert isinstance(issued, IssuedChain)
     assert identity_of(issued.certificates[0]).kind is Kind.RELAY
     code, info, _ = await refusal(zone.stub.ApproveEnrollment(approval))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
@@ -210,15 +210,15 @@ async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrol
         return controller
 
     with pytest.raises(JoinRefused, match="no root there has the fingerprint"):
-        await ask_controller([zone.address], DOMAIN, Pinned(fingerprint="0" * 64), verified)
+        await call_controller([zone.address], DOMAIN, PinnedRoots(fingerprint="0" * 64), verified)
     with pytest.raises(JoinRefused, match="not the controller of elsewhere"):
-        await ask_controller([zone.address], "elsewhere", zone.pinned, verified)
+        await call_controller([zone.address], "elsewhere", zone.pinned, verified)
     later = utc_now() + timedelta(days=30)
     with pytest.raises(JoinRefused, match="was valid until"):
-        await ask_controller([zone.address], DOMAIN, zone.pinned, verified, lambda: later)
+        await call_controller([zone.address], DOMAIN, zone.pinned, verified, lambda: later)
     files = zone.federation.certificates.leaf(DOMAIN, Kind.NODE, "n1")
-    roots = Pinned(roots=TrustFiles.in_directory(files).read().roots)
-    assert (await ask_controller([zone.address], DOMAIN, roots, verified)).roots == roots.roots
+    roots = PinnedRoots(roots=TrustFiles.in_directory(files).read().roots)
+    assert (await call_controller([zone.address], DOMAIN, roots, verified)).roots == roots.roots
 
 
 async def test_what_it_serves_is_for_newcomers_alone(zone: Enrolling) -> None:

@@ -23,7 +23,7 @@ from controller.sync.child_budgets import ChildBudgets
 from controller.sync.downstream import DownstreamBatcher
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import join_pb2
-from souverix.join.child import ask_parent, grant_in
+from souverix.join.child import parse_grant, request_child_grant
 from souverix.join.errors import JoinRefused
 from souverix.join.token import Token, find_token
 from souverix.trust.authority import new_request
@@ -61,7 +61,7 @@ class Child:
         request = join_pb2.JoinControllerRequest(
             token=token.secret, request=new_request(self.key), signing_key=self.signer.public_key
         )
-        return grant_in(await ask_parent(token, request, 0))
+        return parse_grant(await request_child_grant(token, request, 0))
 
 
 def request_for(kind: Any, domain: str = "", **spec: Any) -> enrollment_pb2.CreateJoinTokenRequest:

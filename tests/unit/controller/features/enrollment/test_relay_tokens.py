@@ -8,7 +8,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from souverix.join.listener import Issued
+from souverix.join.listener import IssuedChain
 from souverix.node.link.joining import enroll
 from souverix.node.main import main
 from souverix.trust.files import TrustFiles
@@ -34,7 +34,7 @@ async def test_a_relay_refuses_the_token_of_a_node_and_leaves_it_unused(tmp_path
         assert refused.exit_code
         assert "create token --relay" in refused.output
         issued = await enroll([zone.address], zone.pinned, of_node, "edge-7", new_tls_key())
-        assert isinstance(issued, Issued)
+        assert isinstance(issued, IssuedChain)
 
         ran = await asyncio.to_thread(CliRunner().invoke, main, [*command, of_relay])
         assert ran.exit_code == 0, ran.output

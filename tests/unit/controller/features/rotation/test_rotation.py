@@ -18,10 +18,10 @@ from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import join_pb2
 from souverix.client import Refused
 from souverix.formats.backup.layout import TRUST_BUNDLE
-from souverix.join.child import ask_parent, grant_in
+from souverix.join.child import parse_grant, request_child_grant
 from souverix.join.errors import JoinRefused
-from souverix.join.listener import Pinned
-from souverix.join.token import given_token
+from souverix.join.listener import PinnedRoots
+from souverix.join.token import read_token_options
 from souverix.node.link.joining import enroll, recover
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import fingerprint, key_hash_of
@@ -124,7 +124,7 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
     token.spec.kind = enrollment_pb2.ENROLLMENT_KIND_NODE
     early = await to_thread(operator.call, token, REGION)
     token.spec.kind, token.spec.name = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "new-zone"
-    for_child = given_token((await to_thread(operator.call, token, REGION)).full_token, None)
+    for_child = read_token_options((await to_thread(operator.call, token, REGION)).full_token, None)
     await tree.stop(ZONE)
     await to_thread(operator.start_root)
     await to_thread(operator.follow)
@@ -151,7 +151,7 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
     assert (await recovered(tree, away, agent_key)).roots == only
     addresses, pinned = [tree.federation.enrollment_address(REGION)], early.root_fingerprint
     secret = ".".join(early.secret.split(".")[:3])
-    issued = await enroll(addresses, Pinned(fingerprint=pinned), secret, "new", new_tls_key())
+    issued = await enroll(addresses, PinnedRoots(fingerprint=pinned), secret, "new", new_tls_key())
     assert getattr(issued, "roots", None) == only
     key = new_tls_key()
     request = join_pb2.JoinControllerRequest(
@@ -160,7 +160,10 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
         signing_key=Ed25519Signer.generate().public_key,
     )
     assert (
-        verify_grant(grant_in(await ask_parent(for_child, request, 0)), for_child, key)[1] == only
+        verify_grant(parse_grant(await request_child_grant(for_child, request, 0)), for_child, key)[
+            1
+        ]
+        == only
     )
     # So does a replica that joins by files.
     region = tree.hosts[REGION]
@@ -266,7 +269,7 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock:
         await recovered(
             tree, Credentials(key, (relay, *stolen.intermediates), honest.roots), honest_key
         )
-    addresses, pinned = [tree.federation.enrollment_address(ZONE)], Pinned(roots=honest.roots)
+    addresses, pinned = [tree.federation.enrollment_address(ZONE)], PinnedRoots(roots=honest.roots)
     with pytest.raises(JoinRefused, match="JOIN_TOKEN_REVOKED"):
         await enroll(addresses, pinned, ".".join(made.secret.split(".")[:3]), "n9", new_tls_key())
     await recovered(tree, honest, honest_key)

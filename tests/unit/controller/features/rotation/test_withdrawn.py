@@ -18,7 +18,7 @@ from souverix.cli.renewal import follow_rotations, renew
 from souverix.client import Context
 from souverix.internal.v1 import sync_pb2_grpc
 from souverix.internal.v1.facts_pb2 import TrustReport
-from souverix.node.join import _is_replaced
+from souverix.node.join import _is_ca_replaced
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.trust.authority import new_request
@@ -128,7 +128,7 @@ async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotati
     operator, bob = tree.operator, Operator(tree.federation, ZONE)
     old, agent_key = await tree.add_node(ZONE, "away")
     addresses = [tree.federation.enrollment_address(ZONE)]
-    assert not await to_thread(_is_replaced, old, addresses)
+    assert not await to_thread(_is_ca_replaced, old, addresses)
     await to_thread(bob.follow)
     await to_thread(operator.start, ZONE)
     await to_thread(operator.advance, ZONE, SWITCH)
@@ -140,7 +140,7 @@ async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotati
     await tree.until_stragglers(ZONE, {"node:away": OFFLINE, "user:operator": MANUAL})
     assert "souverixctl auth join" in (await refusal(bob.call, WHO_AM_I)).next_step
     await to_thread(operator.advance, ZONE, FINISH)
-    assert await to_thread(_is_replaced, old, addresses)
+    assert await to_thread(_is_ca_replaced, old, addresses)
 
     authenticator = tree.hosts[ZONE].authenticator
     assert authenticator is not None

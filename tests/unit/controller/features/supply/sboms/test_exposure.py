@@ -14,7 +14,7 @@ import pytest
 
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
-from souverix.node.host.sbom import sbom_value
+from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
@@ -38,7 +38,7 @@ DEBIAN_HOST = Packages(
 
 def agents_document(packages: Packages, version: str = "") -> bytes:
     system = observation_pb2.OperatingSystem(id="debian", name="Debian GNU/Linux", version=version)
-    value = sbom_value(packages, system)
+    value = build_sbom_blob(packages, system)
     assert value is not None
     return b"".join(value.chunks.values())
 
