@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
-from controller.features.rollouts.counts import NODE_STATES, total
-from controller.features.rollouts.rollout import record_of
+from controller.features.rollouts.counts import NODE_STATES, count_nodes
+from controller.features.rollouts.rollout import read_run_record
 from controller.fleet.revisions.history import PolicyHistory, history_of
 from controller.fleet.rollouts.jobs import MAX_TTL_MS
 from controller.fleet.rollouts.runs import Run
@@ -137,7 +137,9 @@ def test_an_unavailable_canary_wave_gains_only_one_node(story: Story) -> None:
     story.roll_out(TRIAL, {"sip.version": CRASHES})
     story.reconnect()
     assert story.running() == [1, 1, CRASHES]
-    assert [total([each], *NODE_STATES) for each in AtRest(story).statuses[TRIAL.name].waves] == [
+    assert [
+        count_nodes([each], *NODE_STATES) for each in AtRest(story).statuses[TRIAL.name].waves
+    ] == [
         1,
         2,
     ]
@@ -438,7 +440,9 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     story.users.strategies[SITE.name].soak_time.FromSeconds(5)
     story.users.edit(SITE, {"sip.version": 2})
     root = story.replica().state
-    story.run_until(lambda: total(record_of(root, Run(C, C, SITE.subject), C).waves, "soaking"))
+    story.run_until(
+        lambda: count_nodes(read_run_record(root, Run(C, C, SITE.subject), C).waves, "soaking")
+    )
     story.partition(C)
     story.settle()
     assert story.history(SITE).stable is None
@@ -455,8 +459,8 @@ def test_a_rollback_counts_a_domain_that_has_not_approved_the_stable_revision(st
     story.control(SIP, "approve")
     story.control(SIP, "abort")
     assert story.running() == [2, 1, 2]
-    record = record_of(story.replica().state, Run(ROOT, ROOT, SIP.subject), ROOT)
-    assert (record.silent_domains, total(record.waves, "deferred")) == (0, 0)
+    record = read_run_record(story.replica().state, Run(ROOT, ROOT, SIP.subject), ROOT)
+    assert (record.silent_domains, count_nodes(record.waves, "deferred")) == (0, 0)
     AtRest(story).check()
 
 

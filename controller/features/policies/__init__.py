@@ -1,4 +1,4 @@
-"""Policies: the desired state of many nodes."""
+"""Policies, which declare the desired state of groups of nodes."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from souverix.v1 import policy_pb2
 
 
 def install(host: Host) -> None:
-    """Serves policies."""
+    """Registers PolicyService."""
     host.serve(policy_pb2, PolicyMethods(host.replica))

@@ -1,4 +1,4 @@
-"""Whether it is safe to bring a policy to more nodes."""
+"""Advises whether it is safe to apply a policy to more nodes."""
 
 from __future__ import annotations
 
@@ -8,24 +8,29 @@ from souverix.v1 import advice_pb2, policy_pb2
 
 
 def advise(
-    counts: policy_pb2.ExplainPolicyResponse, unknown: Collection[str]
+    counts: policy_pb2.ExplainPolicyResponse, stale_reasons: Collection[str]
 ) -> tuple[advice_pb2.Advice, list[str]]:
-    """Returns the answer and its reasons. `counts` has the numbers of nodes, and `unknown` says why the present
-    state of some domains below is not known.
+    """Returns the advice for a policy, and the reasons for it.
+
+    Args:
+        counts: The numbers of selected, in-spec and failed nodes.
+        stale_reasons: Why the current state of some downstream domains is unknown.
     """
     if counts.failed_count:
         return advice_pb2.ADVICE_UNSAFE, [
-            f"{counts.failed_count} of {counts.node_count} nodes that should follow it are not healthy"
+            f"{counts.failed_count} of {counts.node_count} selected nodes are unhealthy"
         ]
-    if unknown:
-        return advice_pb2.ADVICE_UNKNOWN, list(unknown)
+    if stale_reasons:
+        return advice_pb2.ADVICE_UNKNOWN, list(stale_reasons)
     if not counts.node_count:
         return advice_pb2.ADVICE_WAIT, [
-            "no node follows it: others override it, or no node matches"
+            "the policy applies to no nodes: it matches none, or other policies override it"
         ]
-    missing = counts.node_count - counts.following_count
-    if missing:
+    out_of_spec_count = counts.node_count - counts.following_count
+    if out_of_spec_count:
         return advice_pb2.ADVICE_WAIT, [
-            f"{missing} of {counts.node_count} nodes do not report what it declares"
+            f"{out_of_spec_count} of {counts.node_count} nodes have not reported the desired state"
         ]
-    return advice_pb2.ADVICE_SAFE, [f"{counts.node_count} nodes follow it, and are healthy"]
+    return advice_pb2.ADVICE_SAFE, [
+        f"{counts.node_count} nodes are in the desired state and healthy"
+    ]

@@ -1,4 +1,4 @@
-"""Policies of domains. `controller/fleet/desired/effective.py` decides which policies govern a node."""
+"""PolicyService. See `controller/fleet/desired/effective.py` for how a node's policies are selected."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.nodes.reads import snapshot_of
 from controller.features.policies.advice import advise
-from controller.features.policies.effects import Access, Edits, Effects
-from controller.features.policies.preview import preview
+from controller.features.policies.effects import Edits, PlanAccess, PolicyEffects
+from controller.features.policies.preview import build_node_preview
 from controller.features.policies.revisions import (
     add_revisions,
     order_warnings,
@@ -21,8 +21,12 @@ from controller.features.policies.revisions import (
     revision_message,
     secret_warnings,
 )
-from controller.features.policies.sampling import Candidates
-from controller.features.policies.vulnerabilities import compared, limits_below, refusals
+from controller.features.policies.sampling import CandidateNodes
+from controller.features.policies.vulnerabilities import (
+    compare_vulnerabilities,
+    downstream_severity_warnings,
+    severity_rejections,
+)
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.waves import check_strategy
 from controller.fleet.assignment.record import owner_of
@@ -48,17 +52,17 @@ from federation.events.aspects import POLICY_HISTORY, ROLLOUT_MARKS
 from federation.events.identifiers import Key
 from souverix.v1 import policy_pb2
 
-#: Most policies that a preview assumes. They are merged on the event loop.
+#: Maximum number of hypothetical policies in a preview. Merging them blocks the event loop.
 MAX_ASSUMED_POLICIES = 256
 
 
 class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
-    """The service of one replica."""
+    """Implements PolicyService on one replica."""
 
     kind = POLICY
 
     def check(self, spec: policy_pb2.PolicySpec) -> None:
-        """Validates a policy. Raises `InvalidWrite`, which names the field."""
+        """Validates a policy spec. Raises `InvalidWrite` with the path of the invalid field."""
         check_policy_spec(spec)
         check_strategy(spec.strategy, "spec.strategy")
 
@@ -67,16 +71,16 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         add_revisions(resource, facts, history_of(facts, resource.domain, resource.id))
 
     def subject_of(self, key: Key) -> str:
-        """Maps the marks of a revision to its policy."""
+        """Returns the subject that a key affects. A revision's rollout marks affect its policy."""
         owner, policy = policy_of_key(key) or ("", "")
         subject = self.kind.subject(policy)
         is_mark = key.aspect == ROLLOUT_MARKS and owner == key.domain
         return subject if is_mark and self.kind.exists(self._state, owner, subject) else key.subject
 
     def keys(self, domain: str, subject: str) -> Sequence[Key]:
-        """Adds the keys of the policy's revision status."""
+        """Returns the policy's keys, including the keys that determine its revision status."""
         revisions = history_of(self._state, domain, subject.partition("/")[2]).revisions
-        marks = (each.rollout.key_in(domain) for each in revisions)
+        marks = (revision.rollout.key_in(domain) for revision in revisions)
         return [*super().keys(domain, subject), Key(domain, subject, POLICY_HISTORY), *marks]
 
     async def list_policy_revisions(
@@ -87,37 +91,39 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         history = history_of(self._state, domain, subject.partition("/")[2])
         if not history.revisions or is_retired(self._state, domain):
             raise self.kind.missing(domain, subject)
-        by_position = {f"{n:06}": each for n, each in enumerate(history.revisions)}
+        by_position = {f"{n:06}": revision for n, revision in enumerate(history.revisions)}
         return paginate(
             request, by_position, lambda n: revision_message(self._state, history, by_position[n])
         )
 
     async def list(self, request: Any, caller: Caller) -> Any:
-        """Returns a page of policies, and the domains above from which others are inherited."""
+        """Returns a page of policies, and the ancestor domains from which more policies are inherited."""
         reply = await super().list(request, caller)
         if request.domain and not request.page_token:
             ancestors = (self._state.authority.path_of(request.domain) or ())[:-1]
             reply.inherited_from.extend(
-                each for each in ancestors if list_domain_policies(self._state, each)
+                ancestor for ancestor in ancestors if list_domain_policies(self._state, ancestor)
             )
         return reply
 
     async def explain_policy(
         self, request: policy_pb2.ExplainPolicyRequest, caller: Caller
     ) -> policy_pb2.ExplainPolicyResponse:
-        """Says whether it is safe to bring a policy to more nodes."""
+        """Returns advice on whether it is safe to apply a policy to more nodes."""
         policy = self.required(request.name)
         subtree = self._state.authority.subtree_of(policy.domain)
         await self._replica.nodes.caught_up()
         freshness = current_freshness(self._replica)
         snapshot = snapshot_of(self._replica, freshness, subtree)
-        governed = snapshot.columns.in_domains(set(subtree)) & _matching(
+        is_selected = snapshot.columns.in_domains(set(subtree)) & _evaluate_filter(
             snapshot, f'policy = "{policy.id}"'
         )
         reply = policy_pb2.ExplainPolicyResponse(
-            node_count=int(governed.sum()),
-            following_count=int((governed & _matching(snapshot, "drift.state = IN_SPEC")).sum()),
-            failed_count=int((governed & _matching(snapshot, "health = FAILED")).sum()),
+            node_count=int(is_selected.sum()),
+            following_count=int(
+                (is_selected & _evaluate_filter(snapshot, "drift.state = IN_SPEC")).sum()
+            ),
+            failed_count=int((is_selected & _evaluate_filter(snapshot, "health = FAILED")).sum()),
         )
         reply.advice, reasons = advise(reply, freshness.why_unknown(subtree))
         reply.reasons.extend(reasons)
@@ -126,7 +132,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     async def preview_policy(
         self, request: policy_pb2.PreviewPolicyRequest, caller: Caller
     ) -> policy_pb2.PreviewPolicyResponse:
-        """Plans a policy edit or deletion. Raises `AccessDenied`, `InvalidWrite`, `NotFound`."""
+        """Previews the effects of editing or deleting a policy. Raises `AccessDenied`, `InvalidWrite`, `NotFound`."""
         state, nodes = self._state, self._replica.nodes
         domain, subject = self.kind.named(request.name)
         check_enums(request)
@@ -137,23 +143,30 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         await nodes.caught_up()
         freshness, subtree = current_freshness(self._replica), state.authority.subtree_of(domain)
         history = history_of(state, domain, subject.partition("/")[2])
-        stored = history.spec or policy_pb2.PolicySpec()
-        written = (
+        stored_spec = history.spec or policy_pb2.PolicySpec()
+        edited_policy = (
             PolicyAtRevision(domain, history.policy, request.spec)
             if request.HasField("spec")
             else None
         )
 
-        candidates = Candidates(state, nodes, history, written)
-        effects = Effects(
-            state, history.name, written, preceding=preceding, candidates=candidates, access=access
+        candidates = CandidateNodes(state, nodes, history, edited_policy)
+        effects = PolicyEffects(
+            state,
+            history.name,
+            edited_policy,
+            preceding=preceding,
+            candidates=candidates,
+            access=access,
         )
         await effects.examine(nodes.columns, is_thorough=request.thorough)
         reply = effects.response()
         reply.warnings.extend(order_warnings(request.spec))
         reply.warnings.extend(secret_warnings(history, request.spec))
 
-        spec = written.spec if written else stored  # A deletion rolls out under the last strategy.
+        spec = (
+            edited_policy.spec if edited_policy else stored_spec
+        )  # A deletion rolls out under the last strategy.
         if spec.HasField("strategy"):
             snapshot = snapshot_of(self._replica, freshness, subtree)
             plan, blockers = plan_rollout(
@@ -164,13 +177,21 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
         else:
             reply.warnings.extend(removal_warnings(history))
-        reply.blockers.extend(revision_blockers(state, history, written.spec if written else None))
+        reply.blockers.extend(
+            revision_blockers(state, history, edited_policy.spec if edited_policy else None)
+        )
         if (review := self._replica.release_review) is not None:
-            if refused := await refusals(review, AdmissionPolicy(state, 0), domain, stored, spec):
-                reply.blockers.extend(refused)
+            if rejections := await severity_rejections(
+                review, AdmissionPolicy(state, 0), domain, stored_spec, spec
+            ):
+                reply.blockers.extend(rejections)
             else:
-                reply.warnings.extend(await limits_below(review, domain, effects.releases))
-            reply.vulnerability_changes.extend(await compared(review, effects.releases))
+                reply.warnings.extend(
+                    await downstream_severity_warnings(review, domain, effects.releases)
+                )
+            reply.vulnerability_changes.extend(
+                await compare_vulnerabilities(review, effects.releases)
+            )
 
         reply.warnings.extend(coverage_warnings(self._replica, domain))
         return reply
@@ -178,56 +199,64 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     def _preceding_edits(self, request: policy_pb2.PreviewPolicyRequest, domain: str) -> Edits:
         """Returns the preceding edits that can affect nodes in the subtree of `domain`. Raises `InvalidWrite`."""
         tree, edits = self._state.authority, dict[str, PolicyAtRevision | None]()
-        for each in request.preceding:
-            owner, subject = self.kind.named(each.name)
+        for edit in request.preceding:
+            owner, subject = self.kind.named(edit.name)
             if not (tree.is_within(domain, owner) or tree.is_within(owner, domain)):
                 continue
-            check_policy_spec(each.spec)
-            policy = PolicyAtRevision(owner, subject.partition("/")[2], each.spec)
+            check_policy_spec(edit.spec)
+            policy = PolicyAtRevision(owner, subject.partition("/")[2], edit.spec)
             if policy.name in edits or policy.name == request.name:
-                raise InvalidField("preceding", f"edits {policy.name} a second time")
+                raise InvalidField("preceding", f"contains a duplicate edit of {policy.name}")
             if len(edits) == MAX_ASSUMED_POLICIES:
                 raise InvalidField(
                     "preceding", f"has more than {MAX_ASSUMED_POLICIES} related edits"
                 )
-            edits[policy.name] = policy if each.HasField("spec") else None
+            edits[policy.name] = policy if edit.HasField("spec") else None
         return edits
 
-    def _access(self, request: Any, caller: Caller, domains: set[str]) -> Access:
-        """Returns what a plan for edits in `domains` may reveal. Raises `AccessDenied` unless all are readable."""
+    def _access(self, request: Any, caller: Caller, domains: set[str]) -> PlanAccess:
+        """Returns the caller's permissions for a plan. Raises `AccessDenied` unless all `domains` are readable."""
         authorizer = self._replica.authorizer
         require_viewer = partial(
             authorizer.require, Role.VIEWER, method_for_request(request), caller
         )
-        for each in sorted(domains):
-            require_viewer(each)
-        may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, each) for each in domains)
-        return Access(authorizer.sees(caller), require_viewer, may_write)
+        for domain in sorted(domains):
+            require_viewer(domain)
+        may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, domain) for domain in domains)
+        return PlanAccess(authorizer.sees(caller), require_viewer, may_write)
 
     async def preview_node(
         self, request: policy_pb2.PreviewNodeRequest, caller: Caller
     ) -> policy_pb2.PreviewNodeResponse:
-        """Returns what a node's templates would be filled from. Raises `AccessDenied`, `InvalidField`, `NotFound`."""
+        """Returns the input values for a node's templates. Raises `AccessDenied`, `InvalidField`, `NotFound`."""
         state, authorizer = self._state, self._replica.authorizer
         request.name = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         domain = require_node(state, request.name).home.domain
         if len(request.policies) > MAX_ASSUMED_POLICIES:
             raise InvalidField("policies", f"has more than {MAX_ASSUMED_POLICIES} entries")
-        assumed = []
+        assumed_policies = []
         for policy in request.policies:
             owner, subject = self.kind.named(policy.name)
             if state.authority.is_within(domain, owner):
                 check_policy_spec(policy.spec)
-                assumed.append(PolicyAtRevision(owner, subject.partition("/")[2], policy.spec))
-        effective, reply = preview(state, domain, request, assumed)
-        if assumed or request.HasField("spec") or request.HasField("desired_state"):
-            # A change can uncover values. An operator could do that by a write, too.
+                assumed_policies.append(
+                    PolicyAtRevision(owner, subject.partition("/")[2], policy.spec)
+                )
+        effective, reply = build_node_preview(state, domain, request, assumed_policies)
+        if assumed_policies or request.HasField("spec") or request.HasField("desired_state"):
+            # A hypothetical change can reveal values that are currently overridden. Operators may see them, because
+            # they could also reveal them with a real write.
             is_operator = authorizer.allows(Role.OPERATOR, caller, domain)
-            shown = select_node_policies(state, domain, request.name) if is_operator else []
-            for each in (*assumed, *(p for p in effective.policies if p not in shown)):
-                authorizer.require(Role.VIEWER, method_for_request(request), caller, each.domain)
+            visible_policies = (
+                select_node_policies(state, domain, request.name) if is_operator else []
+            )
+            for policy in (
+                *assumed_policies,
+                *(p for p in effective.policies if p not in visible_policies),
+            ):
+                authorizer.require(Role.VIEWER, method_for_request(request), caller, policy.domain)
         return reply
 
 
-def _matching(snapshot: Snapshot, text: str) -> Mask:
+def _evaluate_filter(snapshot: Snapshot, text: str) -> Mask:
     return compile_filter(text)(snapshot, ALL_ROWS)

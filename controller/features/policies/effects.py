@@ -1,6 +1,6 @@
-"""Computes which values of which nodes a policy edit would change (decision 165). Nothing is written.
+"""Computes the node values that a policy edit would change, without writing anything.
 
-Only the nodes that `sampling.py` chooses are read.
+To limit the cost on a large fleet, only the sample of nodes chosen by `sampling.py` is read.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ import numpy as np
 
 from controller.features.policies.preview import with_policy
 from controller.features.policies.risks import NodeUpdate
-from controller.features.policies.sampling import Candidates
+from controller.features.policies.sampling import CandidateNodes
 from controller.features.policies.vulnerabilities import release_changes
-from controller.features.rollouts.plan import listed
+from controller.features.rollouts.plan import format_name_list
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import owner_of
@@ -42,33 +42,33 @@ from federation.state.state import FederationState
 from souverix.formatting import counted
 from souverix.v1 import policy_pb2
 
-#: Maximum number of nodes to read, by default and on request. Each takes about half a millisecond.
+#: Maximum number of nodes to read for a normal and a thorough plan. Reading a node takes about half a millisecond.
 MAX_SAMPLES: Final = 200
 MAX_THOROUGH_SAMPLES: Final = 4000
 
-#: Time limit for reading them, so that a busy controller answers before the client gives up.
+#: Timeout for reading nodes, so that a busy controller responds before the client's deadline.
 MAX_READING_S: Final = 4.0
 
-#: Maximum number of distinct effects to count. Every node can have its own values.
+#: Maximum number of distinct effects to count. In the worst case, every node has different values.
 MAX_COUNTED: Final = 20_000
 
-#: Limits of a reply: effects, node IDs per effect, and warnings about nodes.
+#: Response size limits: effects, example node IDs per effect, and node warnings.
 MAX_EFFECTS: Final = 100
-MAX_NAMED: Final = 20
+MAX_EXAMPLE_NODES: Final = 20
 MAX_WARNINGS: Final = 20
 
-#: Policy edits by resource name. None deletes the policy.
+#: Edited policies by resource name. A value of None means that the policy is deleted.
 Edits = Mapping[str, PolicyAtRevision | None]
 
 
-class Access(NamedTuple):
-    """What a plan may reveal to its caller."""
+class PlanAccess(NamedTuple):
+    """The caller's permissions, which limit the information that a plan may reveal."""
 
     #: Returns whether the caller may read a domain.
     sees: Callable[[str], bool]
     #: Raises `AccessDenied` unless the caller may read a domain.
     require_viewer: Callable[[str], None]
-    #: Whether the caller could make the edits, and then read the inherited values that they uncover.
+    #: Whether the caller is allowed to apply the edits, and could therefore see the inherited values that they expose.
     may_write: bool
 
 
@@ -79,7 +79,7 @@ class _Effect(NamedTuple):
     overridden_by: str = ""
 
 
-class Effects:
+class PolicyEffects:
     """The effects of replacing the policy `name` with `written`, or of deleting it if `written` is None.
 
     The `preceding` edits are assumed to have reached all nodes.
@@ -92,8 +92,8 @@ class Effects:
         written: PolicyAtRevision | None,
         *,
         preceding: Edits,
-        candidates: Candidates,
-        access: Access,
+        candidates: CandidateNodes,
+        access: PlanAccess,
     ) -> None:
         self._state, self._name, self._candidates, self._access = state, name, candidates, access
         self._preceding, self._edits = preceding, {**preceding, name: written}
@@ -109,19 +109,22 @@ class Effects:
         self._not_updated = [np.empty(0, np.int64)]
         self._ignored_components: set[str] = set()
         self._updated_components: set[str] = set()
-        #: The number of nodes for each change of release.
+        #: The number of affected nodes for each release change.
         self.releases: Counter[ReleaseChange] = Counter()
 
     async def examine(self, columns: NodeColumns, *, is_thorough: bool) -> None:
-        """Reads one node of each group, until a limit is reached. Raises `AccessDenied`."""
-        unwritten = [each for each in self._edits.values() if each]
+        """Evaluates one node from each group of equivalent nodes, until a limit is reached. Raises `AccessDenied`."""
+        edited_policies = [policy for policy in self._edits.values() if policy]
         groups = await self._candidates.groups(
-            unwritten, MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
+            edited_policies, MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
         )
         owner, deadline_s = self._name.split("/")[1], time.monotonic() + MAX_READING_S
         for rows in groups:
             await asyncio.sleep(0)
-            ids = [each.decode() for each in columns.ids.column(rows[:MAX_NAMED]).tolist()]
+            ids = [
+                node_id.decode()
+                for node_id in columns.ids.column(rows[:MAX_EXAMPLE_NODES]).tolist()
+            ]
             node = find_node(self._state, subject := f"nodes/{ids[0]}")
             if node is not None and self._state.authority.is_within(node.home.domain, owner):
                 self._add(self._assignments(node.home.domain).of(subject), rows, ids)
@@ -144,10 +147,12 @@ class Effects:
             changed_node_count=self._changed_count,
             effect_count=len(effects),
         )
-        ordered = sorted(effects, key=lambda each: (bool(each.overridden_by), -effects[each], each))
-        for each in ordered[:MAX_EFFECTS]:
+        ordered = sorted(
+            effects, key=lambda effect: (bool(effect.overridden_by), -effects[effect], effect)
+        )
+        for effect in ordered[:MAX_EFFECTS]:
             reply.effects.add(
-                **each._asdict(), node_count=effects[each], nodes=self._examples[each]
+                **effect._asdict(), node_count=effects[effect], nodes=self._examples[effect]
             )
         for warning, count in self._warnings.most_common(MAX_WARNINGS):
             nodes = f"{count} nodes, such as" if count > 1 else "node"
@@ -162,9 +167,12 @@ class Effects:
         """Yields a blocker for each component that no node has or would install, which suggests a typo."""
         if ignored := self._ignored_components - self._updated_components:
             known = self._candidates.components()
-            hint = f"; the nodes have {listed(sorted(known))}" if known else ""
+            hint = f"; installed components: {format_name_list(sorted(known))}" if known else ""
             for name in sorted(ignored - known):
-                yield f"no selected node has the component {name}: correct the name, or declare an updater{hint}"
+                yield (
+                    f"component {name} is not installed on any selected node: check the name or declare "
+                    f"an updater{hint}"
+                )
 
     def _add(self, node: AssignedNode, rows: Rows, ids: list[str]) -> None:
         old, new = before, after = self._merge_both(node, pinned=())
@@ -176,7 +184,7 @@ class Effects:
         ]
         undelivered = node.undelivered(self._name, after) if self._is_staged else ()
         update = NodeUpdate(node, before, after, self._access.sees, undelivered)
-        effects = dict.fromkeys((*changes, *_overruled(self._name, new)), len(rows))
+        effects = dict.fromkeys((*changes, *_find_overridden_values(self._name, new)), len(rows))
         warnings = dict.fromkeys(update.warnings(), len(rows))
 
         self._unexamined_count -= len(rows)
@@ -185,10 +193,10 @@ class Effects:
         self._effects.update(effects)
         self._warnings.update(warnings)
         for key in effects.keys() | warnings.keys():
-            self._examples[key] = sorted(self._examples.get(key, []) + ids)[:MAX_NAMED]
+            self._examples[key] = sorted(self._examples.get(key, []) + ids)[:MAX_EXAMPLE_NODES]
         self.releases.update(dict.fromkeys(release_changes(node, update.components), len(rows)))
         self._ignored_components |= update.ignored
-        self._updated_components.update(each.name for each in update.components)
+        self._updated_components.update(component.name for component in update.components)
         if not update.components:
             self._not_updated.append(rows)
 
@@ -196,21 +204,25 @@ class Effects:
         self, node: AssignedNode, pinned: Collection[str]
     ) -> tuple[EffectiveState, EffectiveState]:
         """Returns a node's state before and after the edit. The `pinned` policies stay at the node's revisions."""
-        present = node.effective if pinned else node.desired
+        current = node.effective if pinned else node.desired
         pins = {name: node.pinned(name) for name in pinned}
 
         def merge(edits: Edits) -> EffectiveState:
             policies = node.declaration.select(self._policies_with(node.assignments, pins, edits))
             merged = node.declaration.merge(policies, node.assignments.supply_policy)
-            self._check_uncovered(present, merged)
+            self._check_uncovered(current, merged)
             return merged
 
-        return merge(self._preceding) if self._preceding else present, merge(self._edits)
+        return merge(self._preceding) if self._preceding else current, merge(self._edits)
 
     def _policies_with(
         self, assignments: Assignments, pins: Mapping[str, str], edits: Edits
     ) -> list[PolicyAtRevision]:
-        """Returns the policies on a domain's path: as edited, or else as pinned, or else the current revisions."""
+        """Returns the policies that a domain declares or inherits.
+
+        A policy is taken from `edits` if it is edited, from `pins` if it is pinned, and otherwise at its current
+        revision.
+        """
         key = assignments.domain, tuple(pins.items()), tuple(edits)
         if key not in self._policies:
             policies = policies_at_revisions(
@@ -221,54 +233,59 @@ class Effects:
                 for name, history in assignments.histories.items()
                 if name not in edits
             )
-            for each in edits.values():
-                if each and self._state.authority.is_within(assignments.domain, each.domain):
-                    policies = with_policy(self._state, policies, each)
+            for policy in edits.values():
+                if policy and self._state.authority.is_within(assignments.domain, policy.domain):
+                    policies = with_policy(self._state, policies, policy)
             self._policies[key] = policies
         return self._policies[key]
 
-    def _check_uncovered(self, present: EffectiveState, assumed: EffectiveState) -> None:
+    def _check_uncovered(self, current: EffectiveState, assumed: EffectiveState) -> None:
         """Raises `AccessDenied` if `assumed` reveals policies or values that the caller could not read otherwise."""
         access = self._access
         for policy in assumed.policies:
-            if policy not in present.policies and (policy.spec.tags or not access.may_write):
+            if policy not in current.policies and (policy.spec.tags or not access.may_write):
                 access.require_viewer(policy.domain)
-        if not (access.may_write or all(access.sees(each.domain) for each in assumed.policies)):
-            for source, _, _ in sorted(_policy_values(assumed) - _policy_values(present)):
+        if not (access.may_write or all(access.sees(policy.domain) for policy in assumed.policies)):
+            for source, _, _ in sorted(_policy_values(assumed) - _policy_values(current)):
                 access.require_viewer(owner_of(source))
 
 
 def _policy_values(effective: EffectiveState) -> set[tuple[str, GovernedField, Keys]]:
-    """Returns the source, field and key path of each value that a policy decides."""
+    """Returns the source, field and key path of each effective value that comes from a policy."""
     return {
-        (each.source, field, keys)
+        (contribution.source, field, keys)
         for field, contributions in effective.contributions.items()
-        for keys, each in winning_contributions(contributions).items()
-        if is_policy(each.source)
+        for keys, contribution in winning_contributions(contributions).items()
+        if is_policy(contribution.source)
     }
 
 
-def _value_of(contribution: Contribution, keys: Keys) -> object:
+def _contributed_value(contribution: Contribution, keys: Keys) -> object:
     return value_at(contribution.value, keys) if keys else contribution.value
 
 
-def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
+def _find_overridden_values(name: str, effective: EffectiveState) -> Iterator[_Effect]:
     """Yields the values of a policy that another source overrides with a different value."""
     for source, field in effective.held_back:
         if source == name:
             yield _Effect(str(field), overridden_by="supply")
     for field, contributions in effective.contributions.items():
-        own = next((each for each in contributions if each.source == name), None)
-        if own is None or own is contributions[-1]:
+        policy_contribution = next(
+            (contribution for contribution in contributions if contribution.source == name), None
+        )
+        if policy_contribution is None or policy_contribution is contributions[-1]:
             continue
         winners = winning_contributions(contributions)
-        for keys in winning_contributions([own]):
+        for keys in winning_contributions([policy_contribution]):
             winner = winners.get(keys) or next(
-                iter(winning_contributions(contributions, keys).values()), own
+                iter(winning_contributions(contributions, keys).values()), policy_contribution
             )
-            if winner.source != name and _value_of(winner, keys) != _value_of(own, keys):
+            if winner.source != name and _contributed_value(winner, keys) != _contributed_value(
+                policy_contribution, keys
+            ):
                 path = f"{field}.{format_path(keys)}" if keys else str(field)
-                is_own = winner.source.startswith("nodes/")
+                is_node_override = winner.source.startswith("nodes/")
                 yield _Effect(
-                    truncate_value(path), overridden_by="node" if is_own else winner.source
+                    truncate_value(path),
+                    overridden_by="node" if is_node_override else winner.source,
                 )

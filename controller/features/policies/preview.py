@@ -1,4 +1,4 @@
-"""What a node's templates would be filled from, if some declarations were written. Nothing is written."""
+"""Computes the input values for a node's templates under hypothetical edits, without writing anything."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, supply_chain_pb2
 
 
-class _Unwritten(NamedTuple):
+class _AssumedWrite(NamedTuple):
     value: Any
 
     def body(self) -> Any:
@@ -29,7 +29,7 @@ class _Unwritten(NamedTuple):
 
 
 class _AssumedFacts:
-    """The committed facts, with other values for some keys (`Facts`)."""
+    """A `Facts` view that overlays hypothetical values on the committed state."""
 
     def __init__(self, state: FederationState) -> None:
         self.state = state
@@ -39,46 +39,56 @@ class _AssumedFacts:
         return (self.winner(key),) if key in self.values else self.state.siblings(key)
 
     def winner(self, key: Key) -> Any:
-        return _Unwritten(self.values[key]) if key in self.values else self.state.winner(key)
+        return _AssumedWrite(self.values[key]) if key in self.values else self.state.winner(key)
 
 
 def with_policy(
-    state: FederationState, policies: Sequence[PolicyAtRevision], written: PolicyAtRevision
+    state: FederationState, policies: Sequence[PolicyAtRevision], edited_policy: PolicyAtRevision
 ) -> list[PolicyAtRevision]:
-    """Adds a policy to those of one path, or replaces its namesake. Keeps the order of `policies_on_path`."""
-    others = (each for each in policies if each.name != written.name)
+    """Returns `policies` with `edited_policy` added or replaced, in the order that `policies_on_path` uses."""
+    others = (policy for policy in policies if policy.name != edited_policy.name)
     return sort_by_precedence(
-        sorted([*others, written], key=lambda each: len(state.authority.path_of(each.domain) or ()))
+        sorted(
+            [*others, edited_policy],
+            key=lambda policy: len(state.authority.path_of(policy.domain) or ()),
+        )
     )
 
 
-def preview(
+def build_node_preview(
     state: FederationState,
     domain: str,
     request: policy_pb2.PreviewNodeRequest,
     policies: Sequence[PolicyAtRevision],
 ) -> tuple[EffectiveState, policy_pb2.PreviewNodeResponse]:
-    """Returns the effective state of a node in a domain, and the reply. `policies` are those assumed on its path."""
+    """Returns a node's effective state under hypothetical edits, and the preview response.
+
+    Args:
+        state: The committed state.
+        domain: The node's domain.
+        request: Identifies the node, and optionally replaces its spec and its override.
+        policies: Hypothetical policies in the node's domain or its ancestors.
+    """
     facts, subject = _AssumedFacts(state), request.name
     if request.HasField("spec"):
         facts.values[Key(domain, subject, NODE_SPEC)] = request.spec
     if request.HasField("desired_state"):
         facts.values[Key(domain, subject, DESIRED_STATE)] = request.desired_state
-    along = policies_on_path(state, domain)
+    path_policies = policies_on_path(state, domain)
     for policy in policies:
-        along = with_policy(state, along, policy)
+        path_policies = with_policy(state, path_policies, policy)
     supply_policy = AdmissionPolicy(facts, 0)
-    effective = effective_state(facts, domain, subject, along, supply_policy)
+    effective = effective_state(facts, domain, subject, path_policies, supply_policy)
     reply = policy_pb2.PreviewNodeResponse(
         labels=get_node_labels(NODE_SPEC.read(facts, domain, subject))
     )
     actual = ACTUAL_STATE.read(state, domain, subject) or node_pb2.ActualState()
-    running = {each.name: each.version for each in actual.components}
-    for name, part in sorted(effective.desired.components.items()):
-        if not (part.target_version or part.HasField("configuration")):
+    running_versions = {installed.name: installed.version for installed in actual.components}
+    for name, component_spec in sorted(effective.desired.components.items()):
+        if not (component_spec.target_version or component_spec.HasField("configuration")):
             continue
-        component = reply.components.add(component=name, configuration=part.configuration)
-        component.version = part.target_version or running.get(name, "")
+        component = reply.components.add(component=name, configuration=component_spec.configuration)
+        component.version = component_spec.target_version or running_versions.get(name, "")
         release = component.version and resolved_release(
             supply_policy, domain, subject, name, component.version
         )

@@ -1,10 +1,10 @@
-"""Describes a policy's revisions to clients."""
+"""Builds the API messages, blockers and warnings for a policy's revisions."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.features.rollouts.plan import listed
+from controller.features.rollouts.plan import format_name_list
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.facts import Facts
@@ -20,9 +20,10 @@ from souverix.v1 import policy_pb2
 def add_revisions(policy: policy_pb2.Policy, facts: Facts, history: PolicyHistory) -> None:
     """Fills in the revision status of a policy."""
     policy.latest_revision, policy.current_revision, policy.stable_revision = (
-        each.id if each else "" for each in (history.latest, history.current, history.stable)
+        revision.id if revision else ""
+        for revision in (history.latest, history.current, history.stable)
     )
-    policy.awaits_approval = any(each.awaits_approval for each in domain_views(facts, history))
+    policy.awaits_approval = any(view.awaits_approval for view in domain_views(facts, history))
     if (current := history.current) and current.is_aborted:
         policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
     elif current:
@@ -32,9 +33,9 @@ def add_revisions(policy: policy_pb2.Policy, facts: Facts, history: PolicyHistor
 def revision_message(
     facts: Facts, history: PolicyHistory, revision: Revision
 ) -> policy_pb2.PolicyRevision:
-    """Returns one entry of a policy's history."""
+    """Converts a revision to its API message."""
     record, marks = revision.record, revision.marks
-    state, reason = _state_of(facts, history, revision)
+    state, reason = _revision_state(facts, history, revision)
     return policy_pb2.PolicyRevision(
         id=revision.id,
         spec=record.spec,
@@ -54,12 +55,12 @@ def revision_message(
 def revision_blockers(
     state: FederationState, history: PolicyHistory, spec: policy_pb2.PolicySpec | None
 ) -> Iterator[str]:
-    """Yields what a user would still have to do after an edit, or after a deletion if `spec` is None."""
+    """Yields the blockers that need user action after an edit, or after a deletion if `spec` is None."""
     last, latest = history.last_spec, history.latest
     if spec and history.spec and is_same_revision(spec, last):
         if latest and latest.is_paused:
             status = "aborted" if latest.is_aborted else "paused"
-            yield f"the edit creates no revision, and revision {latest.id} remains {status}"
+            yield f"the edit does not create a new revision, and revision {latest.id} remains {status}"
         if spec.strategy == last.strategy:
             return
     if last.strategy.needs_approval or (spec and spec.strategy.needs_approval):
@@ -71,17 +72,23 @@ def revision_blockers(
 def removal_warnings(history: PolicyHistory) -> Iterator[str]:
     """Yields a warning if removing a policy's strategy would skip the rest of an unfinished or aborted rollout."""
     if (current := history.current) and not (current.is_stable or current.is_deletion):
-        yield f"revision {current.id} has not passed its waves; without a strategy, no canary tests its values"
+        yield (
+            f"revision {current.id} has not finished rolling out; without a strategy, its values reach "
+            "all nodes with no canary"
+        )
 
 
 def order_warnings(spec: policy_pb2.PolicySpec) -> Iterator[str]:
-    """Yields a warning for undeclared names in the component order. They are valid, because an undo can leave them."""
+    """Yields a warning if the component order lists undeclared components.
+
+    This is not an error, because an undo can remove components while keeping the strategy.
+    """
     if names := [
-        truncate_value(each)
-        for each in spec.strategy.component_order
-        if each not in spec.components
+        truncate_value(name)
+        for name in spec.strategy.component_order
+        if name not in spec.components
     ]:
-        yield f"componentOrder names {listed(names)}, which the policy does not declare"
+        yield f"componentOrder lists {format_name_list(names)}, which the policy does not declare"
 
 
 def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iterator[str]:
@@ -91,12 +98,12 @@ def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iter
     )
     if restored := find_replaced_secrets(history, added):
         yield (
-            f"the edit restores a replaced secret: {listed(sorted(restored))}; "
+            f"the edit restores a replaced secret: {format_name_list(sorted(restored))}; "
             "set a new value if the earlier one must no longer be used"
         )
 
 
-def _state_of(
+def _revision_state(
     facts: Facts, history: PolicyHistory, revision: Revision
 ) -> tuple[policy_pb2.RevisionState, str]:
     if revision.is_aborted:

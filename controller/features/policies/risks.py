@@ -1,4 +1,4 @@
-"""Finds what may go wrong when a policy edit reaches one node. Warnings name keys, but never values."""
+"""Finds the risks of applying a policy edit to one node. Warnings include configuration keys, but never values."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterator
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.features.rollouts.plan import listed
+from controller.features.rollouts.plan import format_name_list
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
 from controller.fleet.configuration_drift import format_path
@@ -18,9 +18,10 @@ from souverix.versions import is_downgrade
 
 
 class NodeUpdate:
-    """The update of a node from `before` to `after`.
+    """The hypothetical update of a node from the state `before` to the state `after`.
 
-    `sees` returns whether the caller may read a domain. `undelivered` is the result of `AssignedNode.undelivered`.
+    `can_read` returns whether the caller may read a domain. `undelivered` contains the components that must be
+    delivered even if the edit does not change them.
     """
 
     def __init__(
@@ -28,10 +29,10 @@ class NodeUpdate:
         node: AssignedNode,
         before: EffectiveState,
         after: EffectiveState,
-        sees: Callable[[str], bool],
+        can_read: Callable[[str], bool],
         undelivered: Container[str],
     ) -> None:
-        self._node, self._sees, self._supply_policy = node, sees, node.assignments.supply_policy
+        self._node, self._sees, self._supply_policy = node, can_read, node.assignments.supply_policy
         self._was_declared, self._declared = before.desired.components, after.desired.components
         self._before = render(before, node.report.actual, self._supply_policy, node.domain)
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
@@ -42,12 +43,12 @@ class NodeUpdate:
         )
         expected = node.expected(self._after, self._differing)
         #: The components that the node would update.
-        self.components = [each for each in expected if not node.runs(each)]
-        #: The changed components that the node ignores, because it neither has them nor can install them.
-        self.ignored = set(self._differing) - {each.name for each in expected}
+        self.components = [component for component in expected if not node.runs(component)]
+        #: The changed components that the node ignores, because they are not installed and have no updater.
+        self.ignored = set(self._differing) - {component.name for component in expected}
 
     def warnings(self) -> Iterator[str]:
-        """Yields what will not work, and what a rollback could not restore."""
+        """Yields warnings about changes that cannot be applied or could not be rolled back."""
         report = self._node.report
         for name, reason in self._after.guarded.items():
             if self._was_declared.get(name) != self._declared[name]:
@@ -60,31 +61,34 @@ class NodeUpdate:
                 reason := find_application_blocker(report.actual, name, spec.updater)
             ):
                 yield f"{name} will not be updated: {reason}"
-        for each in self.components:
-            state = report.state_of(each.name)
-            if each.version not in ("", state.version):
-                yield from self._version_warnings(each)
-            if each.config_hash not in ("", state.config_hash):
-                yield from self._configuration_warnings(each.name)
+        for component in self.components:
+            state = report.state_of(component.name)
+            if component.version not in ("", state.version):
+                yield from self._version_warnings(component)
+            if component.config_hash not in ("", state.config_hash):
+                yield from self._configuration_warnings(component.name)
 
     def _version_warnings(self, component: StepComponent) -> Iterator[str]:
         supply_policy, domain = self._supply_policy, self._node.domain
         name, version = component.name, component.version
         state = self._node.report.state_of(name)
         if supply_policy.artifact(domain, version, name) is None:
-            yield f"{name} {version} has no artifact, so the updater must find it by name; {self._known_versions(name)}"
+            yield (
+                f"no artifact is registered for {name} {version}, so the updater must fetch that version "
+                f"itself; {self._known_versions(name)}"
+            )
         if reason := supply_policy.index.irreversible_versions(domain, name).get(version):
-            yield f"no rollback from {name} {version}: {reason}"
+            yield f"cannot roll back from {name} {version}: {reason}"
         if not state.version:
             return
         if is_downgrade(state.version, version):
             yield f"{name} will be downgraded from {state.version} to {version}"
         previous, no_rollback = (
             self._before.components.get(name),
-            f"no rollback to {name} {state.version}",
+            f"cannot roll back to {name} {state.version}",
         )
         if not supply_policy.admits(domain, state.version, name):
-            yield f"{no_rollback}: it has no verified artifact, and the gate is ENFORCE"
+            yield f"{no_rollback}: it has no verified artifact, and the enforcement mode is ENFORCE"
         elif (
             state.verification.pinned
             and supply_policy.artifact(domain, state.version, name) is None
@@ -100,24 +104,24 @@ class NodeUpdate:
         else:
             old = state.configuration
             if state.config_hash and not state.HasField("configuration"):
-                yield f"the undeclared configuration of {name} will be replaced as a whole"
+                yield f"the existing unmanaged configuration of {name} will be replaced entirely"
         new = self._after.components[name].configuration
         if removed := sorted(
             k for k in changed_paths(new, old) if _has_value(old, k) and not _has_value(new, k)
         ):
-            yield f"values of {name} will be removed: {listed(map(format_path, removed))}"
+            yield f"configuration keys of {name} will be removed: {format_name_list(map(format_path, removed))}"
 
     def _known_versions(self, component: str) -> str:
-        """Lists the newest versions of a component, to expose a typo."""
+        """Lists the newest versions of a component, to help the user spot a typo."""
         index = self._supply_policy.index
         artifacts = [
-            each
+            artifact
             for domain in filter(self._sees, index.path(self._node.domain))
-            for each in index.all_artifacts(domain)
-            if each.exists and each.claim.component == component
+            for artifact in index.all_artifacts(domain)
+            if artifact.exists and artifact.claim.component == component
         ]
-        artifacts.sort(key=lambda each: each.write.stamp, reverse=True)
-        versions = listed(each.claim.version for each in artifacts)
+        artifacts.sort(key=lambda artifact: artifact.write.stamp, reverse=True)
+        versions = format_name_list(artifact.claim.version for artifact in artifacts)
         return f"artifacts exist for {versions}" if versions else "see `get artifacts`"
 
 

@@ -1,7 +1,7 @@
-"""Chooses the nodes that a plan reads, so that its cost does not depend on how diverse the fleet is.
+"""Samples the nodes that a plan reads, so that planning stays fast on a large and diverse fleet.
 
-The read model tells which nodes a policy can select, and which nodes are equal. A plan reads one node from each group
-of equal nodes, up to a limit.
+The read model shows which nodes a policy can select, and which nodes are equivalent because they have the same inputs.
+A plan reads one node from each group of equivalent nodes, up to a limit.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from controller.features.rollouts.nodes import standing_in
+from controller.features.rollouts.nodes import parse_policy_status
 from controller.features.rollouts.waves import Rows
 from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
@@ -29,30 +29,32 @@ from federation.state.state import FederationState
 _MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
-class Candidates:
-    """The nodes that a policy may select before or after an edit. `written` is None for a deletion."""
+class CandidateNodes:
+    """The nodes that a policy may select before or after an edit. `edited_policy` is None for a deletion."""
 
     def __init__(
         self,
         state: FederationState,
         nodes: LiveColumns,
         history: PolicyHistory,
-        written: PolicyAtRevision | None,
+        edited_policy: PolicyAtRevision | None,
     ) -> None:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
         self._domains = state.authority.subtree_of(history.owner)
         self._is_outdated = np.zeros(len(self._columns), np.bool_)
-        outdated = [each.partition("/")[2] for each in nodes.outdated() or ()]
+        outdated = [subject.partition("/")[2] for subject in nodes.outdated() or ()]
         self._is_outdated[self._columns.ids.rows_of(outdated)] = True
 
         selected = self._is_outdated | self._where("declared", lambda d: d[0] == history.policy)
-        # A node can pin a revision that has left the history.
-        selected |= self._where("standings", lambda s: standing_in(s, history.name) is not None)
-        names_no_policy = self._where("declared", lambda declared: not declared[0])
-        specs = [each.spec for each in history.revisions if not each.is_deletion]
-        specs += [written.spec] if written else []
-        for tags, is_enforced in {(frozenset(each.tags), each.enforced) for each in specs}:
-            selected |= self._where("tags", tags.issubset) & (names_no_policy | is_enforced)
+        # A node can still pin a revision that has been pruned from the history.
+        selected |= self._where(
+            "standings", lambda s: parse_policy_status(s, history.name) is not None
+        )
+        has_no_named_policy = self._where("declared", lambda declared: not declared[0])
+        specs = [revision.spec for revision in history.revisions if not revision.is_deletion]
+        specs += [edited_policy.spec] if edited_policy else []
+        for tags, is_enforced in {(frozenset(spec.tags), spec.enforced) for spec in specs}:
+            selected |= self._where("tags", tags.issubset) & (has_no_named_policy | is_enforced)
 
         in_subtree = self._columns.in_domains(set(self._domains))
         self.subtree_node_count = int(in_subtree.sum())
@@ -62,20 +64,20 @@ class Candidates:
         """Returns the names of the components that are installed on any candidate."""
         codes = np.unique(self._columns.column("installed", self.rows)).tolist()
         installed = self._columns.values["installed"].values
-        return {each.component for code in codes for each in installed[code]}
+        return {item.component for code in codes for item in installed[code]}
 
-    async def groups(self, unwritten: Collection[PolicyAtRevision], limit: int) -> list[Rows]:
-        """Returns at most `limit` groups of nodes that are equal under the stored and the `unwritten` policies.
+    async def groups(self, edited_policies: Collection[PolicyAtRevision], limit: int) -> list[Rows]:
+        """Returns at most `limit` groups of nodes that are equivalent under the stored policies and `edited_policies`.
 
-        Every combination of installed versions gets a group before any gets a second one, so that the plan finds a
-        downgrade of a few nodes. Apart from that, larger groups come first.
+        The result starts with one group for each combination of installed versions, so that the plan detects a
+        downgrade even if it affects only a few nodes. The remaining groups follow, largest first.
         """
         inputs = self._columns.column("inputs", self.rows)
         installed = self._columns.column("installed", self.rows)
-        tags = {tag for each in unwritten for tag in each.spec.tags}
+        tags = {tag for policy in edited_policies for tag in policy.spec.tags}
         tags.update(chain.from_iterable(map(self._nodes.domain_inputs.tags_of, self._domains)))
-        owners = {each.domain for each in unwritten}
-        contexts = {each: self._context_of(each, owners) for each in self._domains}
+        owners = {policy.domain for policy in edited_policies}
+        contexts = {domain: self._context_of(domain, owners) for domain in self._domains}
 
         hashes = inputs.view(np.uint64)[::2] * _MIXER
         for codes in (
@@ -83,34 +85,36 @@ class Candidates:
             self._classes("tags", frozenset(tags).intersection),
         ):
             hashes = (hashes + codes) * _MIXER
-        is_alone = (inputs == UNSHARED) | self._is_outdated[self.rows]
-        hashes[is_alone] = self.rows[is_alone]
-        return await asyncio.to_thread(_choose, self.rows, hashes, installed, limit)
+        needs_own_group = (inputs == UNSHARED) | self._is_outdated[self.rows]
+        hashes[needs_own_group] = self.rows[needs_own_group]
+        return await asyncio.to_thread(_choose_groups, self.rows, hashes, installed, limit)
 
     def _context_of(self, domain: str, owners: Collection[str]) -> Hashable:
-        """Returns a value that is equal for domains with the same policies, releases and vulnerability rules."""
-        declaring = (
-            each
-            for each in path_to(self._state, domain)
-            if each in owners
-            or self._state.winner(Key(each, f"domains/{each}", SUPPLY_POLICY))
-            or any(self._state.subjects_of(each, "vex-documents"))
-            or any(self._state.subjects_of(each, "exemptions"))
+        """Returns a key that is equal for domains with the same policies, releases and vulnerability rules."""
+        declaring_domains = (
+            ancestor
+            for ancestor in path_to(self._state, domain)
+            if ancestor in owners
+            or self._state.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY))
+            or any(self._state.subjects_of(ancestor, "vex-documents"))
+            or any(self._state.subjects_of(ancestor, "exemptions"))
         )
-        return self._nodes.domain_inputs.of(domain).policies, *declaring
+        return self._nodes.domain_inputs.of(domain).policies, *declaring_domains
 
     def _where(self, column: str, predicate: Callable[[Any], bool]) -> Column:
         by_code = CachedPredicate(predicate).where(self._columns.values[column])
         return by_code.take(self._columns.column(column))
 
     def _classes(self, column: str, key: Callable[[Any], Hashable]) -> Column:
-        """Returns a number for each candidate, which is equal where `key` is equal for the values in `column`."""
+        """Returns a class number for each candidate. Candidates share a number if `key` maps their `column` values
+        alike.
+        """
         keys = map(key, self._columns.values[column].values)
         by_code = np.fromiter(map(Interner[Hashable](None).code, keys), np.uint64)
         return by_code.take(self._columns.column(column, self.rows))
 
 
-def _choose(rows: Rows, hashes: Column, installed: Column, limit: int) -> list[Rows]:
+def _choose_groups(rows: Rows, hashes: Column, installed: Column, limit: int) -> list[Rows]:
     if not len(rows):
         return []
     order = np.argsort(hashes)
@@ -118,6 +122,10 @@ def _choose(rows: Rows, hashes: Column, installed: Column, limit: int) -> list[R
     starts = np.flatnonzero(np.r_[True, keys[1:] != keys[:-1]])
     sizes = np.diff(starts, append=len(rows))
     by_size = np.argsort(-sizes, kind="stable")
-    firsts = np.sort(np.unique(installed[order[starts[by_size]]], return_index=True)[1])
-    chosen = np.r_[by_size[firsts], np.delete(by_size, firsts)][:limit]
+    first_per_version_set = np.sort(
+        np.unique(installed[order[starts[by_size]]], return_index=True)[1]
+    )
+    chosen = np.r_[by_size[first_per_version_set], np.delete(by_size, first_per_version_set)][
+        :limit
+    ]
     return [np.sort(rows[order[starts[n] : starts[n] + sizes[n]]]) for n in chosen.tolist()]

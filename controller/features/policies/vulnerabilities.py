@@ -23,55 +23,70 @@ from souverix.v1 import artifact_pb2, plan_pb2, policy_pb2, release_pb2
 def release_changes(
     node: AssignedNode, components: Iterable[StepComponent]
 ) -> Iterator[ReleaseChange]:
-    """Yields a node's changes of release. The old release is identified by its measured digest, not by its version."""
+    """Yields a node's release changes. The old release is identified by its measured digest, not by its version."""
     supply_policy, domain = node.assignments.supply_policy, node.domain
-    for part in components:
-        state = node.report.state_of(part.name)
-        component, running = part.name, state.version
-        if part.version in ("", running):
+    for expected in components:
+        state = node.report.state_of(expected.name)
+        component, running_version = expected.name, state.version
+        if expected.version in ("", running_version):
             continue
         old = new = platform = None
         if state.digest:
-            had = find_release_by_digest(supply_policy, domain, component, state.digest, running)
-            if had is not None and had.content is not None:
-                platform = had.content.platform if had.spec.platforms else None
-                old = ReviewedRelease.of(domain, had.artifact, _only_for(platform, had.spec))
-        if (artifact := supply_policy.artifact(domain, part.version, component)) is not None:
+            installed_release = find_release_by_digest(
+                supply_policy, domain, component, state.digest, running_version
+            )
+            if installed_release is not None and installed_release.content is not None:
+                platform = (
+                    installed_release.content.platform if installed_release.spec.platforms else None
+                )
+                old = ReviewedRelease.of(
+                    domain,
+                    installed_release.artifact,
+                    _narrow_to_platform(platform, installed_release.spec),
+                )
+        if (artifact := supply_policy.artifact(domain, expected.version, component)) is not None:
             coverage, spec, _ = artifact
-            new = ReviewedRelease.of(domain, coverage.artifact, _only_for(platform, spec))
-        yield ReleaseChange(component, running, part.version, old, new)
+            new = ReviewedRelease.of(domain, coverage.artifact, _narrow_to_platform(platform, spec))
+        yield ReleaseChange(component, running_version, expected.version, old, new)
 
 
-def _only_for(
+def _narrow_to_platform(
     platform: release_pb2.Platform | None, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactSpec:
-    """Returns a spec without the contents that no node of a platform gets."""
+    """Returns an artifact spec without the content for architectures other than that of `platform`."""
     if platform is None or not platform.architecture or select_content(spec, platform) is None:
         return spec
     narrowed = artifact_pb2.ArtifactSpec()
     narrowed.CopyFrom(spec)
     narrowed.ClearField("platforms")
     narrowed.platforms.extend(
-        each for each in spec.platforms if each.platform.architecture in ("", platform.architecture)
+        content
+        for content in spec.platforms
+        if content.platform.architecture in ("", platform.architecture)
     )
     return narrowed
 
 
-async def compared(
+async def compare_vulnerabilities(
     review: ReleaseReview, nodes_by_change: Mapping[ReleaseChange, int]
 ) -> list[plan_pb2.VulnerabilityChange]:
-    """Returns what the updates fix and bring, those of most nodes first. Equal results are added up."""
-    numbers: Counter[bytes] = Counter()
-    for change, nodes in nodes_by_change.items():
-        numbers[(await review.compare(change)).SerializeToString(deterministic=True)] += nodes
+    """Returns the vulnerabilities that each release change fixes and introduces.
+
+    Changes with identical results are combined, and the result that affects the most nodes comes first.
+    """
+    node_counts: Counter[bytes] = Counter()
+    for change, node_count in nodes_by_change.items():
+        node_counts[(await review.compare(change)).SerializeToString(deterministic=True)] += (
+            node_count
+        )
     results = []
-    for encoded, nodes in numbers.most_common():
+    for encoded, node_count in node_counts.most_common():
         results.append(plan_pb2.VulnerabilityChange.FromString(encoded))
-        results[-1].nodes = nodes
+        results[-1].nodes = node_count
     return results
 
 
-async def refusals(
+async def severity_rejections(
     review: ReleaseReview,
     supply_policy: AdmissionPolicy,
     owner: str,
@@ -79,20 +94,28 @@ async def refusals(
     after: policy_pb2.PolicySpec,
 ) -> list[str]:
     """Returns why the severity limit of the domain `owner` would reject a policy edit."""
-    old, new = (requested_versions(supply_policy, owner, each) for each in (before, after))
-    return await _reasons(review, resolve_releases(supply_policy, owner, new - old))
+    old, new = (requested_versions(supply_policy, owner, spec) for spec in (before, after))
+    return await _rejection_reasons(review, resolve_releases(supply_policy, owner, new - old))
 
 
-async def limits_below(
+async def downstream_severity_warnings(
     review: ReleaseReview, owner: str, changes: Iterable[ReleaseChange]
 ) -> list[str]:
-    """Returns warnings about the limits of subdomains. A zone must not stop the rollout to its siblings."""
-    releases = (e.new for e in changes if e.new is not None and e.new.domain != owner)
+    """Returns warnings for releases that exceed the severity limit of a downstream domain.
+
+    These are not blockers, because one zone must not be able to stop the rollout to other zones.
+    """
+    releases = (
+        change.new for change in changes if change.new is not None and change.new.domain != owner
+    )
     return [
-        f"{reason}; that does not stop this rollout" for reason in await _reasons(review, releases)
+        f"{reason}; this does not block the rollout"
+        for reason in await _rejection_reasons(review, releases)
     ]
 
 
-async def _reasons(review: ReleaseReview, releases: Iterable[ReviewedRelease]) -> list[str]:
-    reasons = [await review.why_refused(each) for each in dict.fromkeys(releases)]
+async def _rejection_reasons(
+    review: ReleaseReview, releases: Iterable[ReviewedRelease]
+) -> list[str]:
+    reasons = [await review.why_refused(release) for release in dict.fromkeys(releases)]
     return list(dict.fromkeys(filter(None, reasons)))

@@ -1,11 +1,11 @@
-"""Rollouts: policy revisions and jobs reach nodes wave by wave, within a budget."""
+"""Rollouts, which deliver policy revisions and jobs to nodes in waves, within a disruption budget."""
 
 from __future__ import annotations
 
 from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods
-from controller.features.rollouts.content import ContentAhead
+from controller.features.rollouts.content import ReleasePrefetcher
 from controller.features.rollouts.control import RolloutControl
 from controller.features.rollouts.gauges import rollout_gauges
 from controller.features.rollouts.jobs import JobMethods
@@ -17,14 +17,14 @@ from souverix.v1 import job_pb2, rollout_pb2
 
 
 def install(host: Host) -> None:
-    """Serves rollouts and jobs, and runs their engine on the leader."""
+    """Registers RolloutService and JobService, and runs the rollout engine on the leader."""
     replica = host.replica
     host.serve(
         rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica)
     )
     host.serve(job_pb2, JobMethods(replica))
     host.run_on_leader(RolloutReconciler(replica, host.links))
-    host.run_on_leader(ContentAhead(replica, host.node_links.link_manager, host.payloads))
+    host.run_on_leader(ReleasePrefetcher(replica, host.node_links.link_manager, host.payloads))
     host.add_gauges(partial(rollout_gauges, replica.state))
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)

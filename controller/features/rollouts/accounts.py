@@ -1,18 +1,19 @@
-"""Keeps a domain's slot accounts with its parent and its children. `budget.py` divides the slots.
+"""Tracks the budget slots that a domain exchanges with its parent and its children. See `budget.py` for the algorithm.
 
-The accounts belong to the policy and span revisions, because a disconnected zone may still be spending slots on an
-earlier revision. In all functions, `parent` is None for the owner, and `run` is modified in place.
+The accounts belong to the policy and span revisions, because a disconnected zone may still be using slots for an
+earlier revision. In all functions, `run` is the domain's run record and is modified in place. `parent` and `children`
+are its neighbors' records, and `parent` is None in the domain that owns the rollout.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
-from controller.features.rollouts.budget import Account, Ledger, settle
+from controller.features.rollouts.budget import Account, Ledger, allocate_slots
 from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
 
 
-def settle_slots(
+def rebalance_slots(
     run: RolloutRun,
     parent: RolloutRun | None,
     children: Sequence[RolloutRun],
@@ -21,61 +22,70 @@ def settle_slots(
     used: int,
     demand: int,
 ) -> int:
-    """Grants and returns slots, and returns how many of the domain's own nodes may take one.
+    """Rebalances a domain's slots, and returns how many are available to its own nodes.
 
-    The domain's own nodes hold `used` slots, and `demand` nodes are waiting for one.
+    Args:
+        run: The domain's run record, whose accounts are updated in place.
+        parent: The parent domain's record, or None in the owner domain.
+        children: The child domains' records.
+        budget: The rollout's total number of slots. Used only in the owner domain.
+        used: The number of the domain's own nodes that occupy a slot.
+        demand: The number of the domain's own nodes that are waiting for a slot.
     """
     _merge_totals(run, parent, children)
     used += sum(child.uncovered for child in children)
     if parent is None:
-        # Slots that a replaced holder granted are still in use.
+        # Slots granted by a previous holder of this domain may still be in use.
         used += sum(
-            held(account)
+            outstanding_slots(account)
             for child in children
             for holder, account in child.upstream.items()
             if holder != run.holder
         )
-    lacking = {child.holder: _lacking(run, child) for child in children}
-    # Protobuf maps are unordered, and the order decides which holder gets slots back first.
+    child_demand = {child.holder: _unmet_demand(run, child) for child in children}
+    # Sort the accounts, because protobuf maps are unordered and the order determines who is repaid first.
     ledger = Ledger(
         budget if parent is None else 0,
-        {holder: _account(each) for holder, each in sorted(run.upstream.items())},
-        {holder: _account(each) for holder, each in run.downstream.items()},
+        {holder: _to_account(stored) for holder, stored in sorted(run.upstream.items())},
+        {holder: _to_account(stored) for holder, stored in run.downstream.items()},
     )
-    settled = settle(ledger, used, demand, lacking)
-    run.needed, run.uncovered = settled.needed, settled.uncovered
+    allocation = allocate_slots(ledger, used, demand, child_demand)
+    run.needed, run.uncovered = allocation.needed, allocation.uncovered
     for accounts, totals in (
-        (run.upstream, settled.ledger.above),
-        (run.downstream, settled.ledger.below),
+        (run.upstream, allocation.ledger.above),
+        (run.downstream, allocation.ledger.below),
     ):
         for holder, account in totals.items():
             if account.granted:
                 accounts[holder].granted, accounts[holder].returned = account
-    return settled.available
+    return allocation.available
 
 
-def held(account: RolloutAccount) -> int:
-    """Returns how many slots the receiver of an account has now."""
-    return _account(account).held
+def outstanding_slots(account: RolloutAccount) -> int:
+    """Returns the number of slots that were granted and have not been returned."""
+    return _to_account(account).held
 
 
 def has_slots(run: RolloutRun) -> bool:
-    """Returns whether a domain uses, needs, holds or has lent any slot."""
+    """Returns whether a domain uses or needs any slots, or has outstanding slots with its parent or children."""
     return bool(run.used or run.needed) or any(
-        map(held, (*run.upstream.values(), *run.downstream.values()))
+        map(outstanding_slots, (*run.upstream.values(), *run.downstream.values()))
     )
 
 
-def domain_of(holder: str) -> str:
-    """Returns the domain of a holder."""
+def holder_domain(holder: str) -> str:
+    """Returns the domain part of a slot holder ID."""
     return holder.partition("/")[0]
 
 
 def write_off(run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]) -> None:
-    """Gives up the accounts with holders that were replaced. Only a user's action may cause this."""
+    """Writes off the accounts with replaced holders.
+
+    Call this only in response to a user action, because the slots may still be in use.
+    """
     for holder in set(run.downstream) - {child.holder for child in children}:
         run.downstream[holder].is_written_off = True
-    for holder in _replaced_givers(run, parent):
+    for holder in _replaced_grantors(run, parent):
         del run.upstream[holder]
 
 
@@ -85,26 +95,28 @@ def free_written_off(
     children: Sequence[RolloutRun],
     retired: Container[str],
 ) -> None:
-    """Frees written-off slots once the child's subtree has given them up, and those of `retired` domains at once."""
+    """Frees written-off slots once the child's subtree has released them. Slots of `retired` domains are freed
+    immediately.
+    """
     is_child_settled = {
-        domain_of(child.holder): child.settled_epoch == run.epoch
-        and not _replaced_givers(child, run)
+        holder_domain(child.holder): child.settled_epoch == run.epoch
+        and not _replaced_grantors(child, run)
         for child in children
     }
     for holder, account in list(run.downstream.items()):
-        domain = domain_of(holder)
+        domain = holder_domain(holder)
         if domain in retired or (account.is_written_off and is_child_settled.get(domain, True)):
             del run.downstream[holder]
     is_settled = (
         all(is_child_settled.values())
         and not any(account.is_written_off for account in run.downstream.values())
-        and not _replaced_givers(run, parent)
+        and not _replaced_grantors(run, parent)
     )
     run.settled_epoch = run.epoch if is_settled else ""
 
 
-def _lacking(run: RolloutRun, child: RolloutRun) -> int:
-    """Returns the slots that a child lacks, minus those that are already on their way."""
+def _unmet_demand(run: RolloutRun, child: RolloutRun) -> int:
+    """Returns how many more slots a child needs, excluding grants that it has not received yet."""
     sent = run.downstream.get(child.holder, RolloutAccount()).granted
     received = child.upstream.get(run.holder, RolloutAccount()).granted
     return max(0, child.needed - (sent - received))
@@ -123,9 +135,9 @@ def _merge_totals(
             account.returned = max(account.returned, child.upstream[run.holder].returned)
 
 
-def _account(account: RolloutAccount) -> Account:
+def _to_account(account: RolloutAccount) -> Account:
     return Account(account.granted, account.returned)
 
 
-def _replaced_givers(run: RolloutRun, parent: RolloutRun | None) -> set[str]:
+def _replaced_grantors(run: RolloutRun, parent: RolloutRun | None) -> set[str]:
     return set(run.upstream) - {parent.holder if parent is not None else ""}

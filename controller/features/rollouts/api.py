@@ -9,10 +9,14 @@ from typing import Final
 import numpy as np
 
 from controller.auth.caller import Caller
-from controller.features.rollouts.counts import UNFINISHED, total
+from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import rollout_of, source_of
-from controller.features.rollouts.status import rollout_message, run_named, status_of
+from controller.features.rollouts.rollout import owner_run_for_key, read_rollout
+from controller.features.rollouts.status import (
+    build_rollout_status,
+    parse_run_name,
+    rollout_message,
+)
 from controller.fleet.facts import exists
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, Run, run_of, runs_in
 from controller.fleet.twin.freshness import Freshness
@@ -31,7 +35,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import rollout_pb2
 
-#: The order of `active_first`. Running and new rollouts have rank 0.
+#: Sort ranks for `active_first`. Running and new rollouts have rank 0.
 _RANKS: Final = {
     rollout_pb2.ROLLOUT_STATE_PAUSED: 1,
     rollout_pb2.ROLLOUT_STATE_WAITING: 1,
@@ -43,13 +47,13 @@ _RANKS: Final = {
 
 
 class RolloutMethods(ServicePart):
-    """Reads the rollouts that one replica knows."""
+    """Implements the read methods of RolloutService on one replica."""
 
     async def get_rollout(
         self, request: rollout_pb2.GetRolloutRequest, caller: Caller
     ) -> rollout_pb2.GetRolloutResponse:
-        """Returns a rollout or a share. Raises `InvalidField` or `NotFound`."""
-        status = await required_status(self._replica, request.name)
+        """Returns a rollout, or one domain's share of it. Raises `InvalidField` or `NotFound`."""
+        status = await require_rollout_status(self._replica, request.name)
         return rollout_pb2.GetRolloutResponse(rollout=status)
 
     async def list_rollouts(
@@ -62,11 +66,11 @@ class RolloutMethods(ServicePart):
             runs += (run for run in runs_in(state, request.domain) if not run.is_owner)
         by_key = {}
         for run in runs:
-            if (status := _status(state, run, freshness)) is not None and (
+            if (status := _status_with_freshness(state, run, freshness)) is not None and (
                 not status.complete
                 or (status.HasField("strategy") and exists(state, run.owner, run.subject))
             ):
-                by_key[_urgency(status) if request.active_first else status.name] = status
+                by_key[_active_first_key(status) if request.active_first else status.name] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
             request, sorted(by_key), by_key.get, total_size=len(by_key)
@@ -78,18 +82,18 @@ class RolloutMethods(ServicePart):
     ) -> AsyncIterator[rollout_pb2.WatchRolloutsResponse]:
         """Yields all rollouts, and then every change."""
         replica = self._replica
-        view = _View(self._state, DomainScope(replica, request))
+        view = _RolloutWatchView(self._state, DomainScope(replica, request))
         async for step in Watch(
             self._state, replica.changes, view, request, replica.log_nonce
         ).steps(request.resume_token):
             yield to_watch_response(step, rollout_pb2.WatchRolloutsResponse)
 
 
-async def required_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
-    """Returns the status of the policy, job or share with a name. Raises `InvalidField` or `NotFound`."""
-    run = run_named(name)
-    if (status := _status(replica.state, run, current_freshness(replica))) is None:
-        raise NotFound(f"{name} is not known here", subject=name, domain=run.domain)
+async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
+    """Returns the rollout status of the named policy, job or share. Raises `InvalidField` or `NotFound`."""
+    run = parse_run_name(name)
+    if (status := _status_with_freshness(replica.state, run, current_freshness(replica))) is None:
+        raise NotFound(f"{name} was not found on this controller", subject=name, domain=run.domain)
     if status.complete and status.waves and not run.is_job:
         await replica.nodes.caught_up()
         if not replica.nodes.has_stale_rows():
@@ -98,28 +102,30 @@ async def required_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
 
 
 def _recount(replica: Replica, run: Run, status: rollout_pb2.Rollout) -> None:
-    """Counts the present nodes of a completed rollout, whose record ignores the nodes that join or leave."""
+    """Refreshes a completed rollout's node counts, because its record is not updated when nodes join or leave."""
     state, columns = replica.state, replica.nodes.columns
-    rollout = rollout_of(state, run)
+    rollout = read_rollout(state, run)
     if rollout is None or rollout.target != status.target_revision:
         return
     try:
         nodes = RolloutNodes(state, rollout)
-    except InvalidWrite:  # A newer release wrote a filter.
+    except InvalidWrite:  # The filter was written by a newer version of Souverix.
         return
     rows = np.flatnonzero(columns.in_domains(set(state.authority.subtree_of(run.domain))))
     waves = nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
-    # The record can arrive before the last steps of the nodes, and is then the better source.
-    if len(waves) == len(status.waves) and not total(waves, *UNFINISHED):
+    # The run record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
+    if len(waves) == len(status.waves) and not count_nodes(waves, *UNFINISHED):
         for recorded, counts in zip(status.waves, waves, strict=True):
             counts.succeeded_domains = recorded.succeeded_domains
             recorded.CopyFrom(counts)
 
 
-def _status(state: FederationState, run: Run, freshness: Freshness) -> rollout_pb2.Rollout | None:
+def _status_with_freshness(
+    state: FederationState, run: Run, freshness: Freshness
+) -> rollout_pb2.Rollout | None:
     if run.domain not in state.authority.records:
         return None
-    status = status_of(state, run, is_unreachable=bool(freshness.lost([run.domain])))
+    status = build_rollout_status(state, run, is_unreachable=bool(freshness.lost([run.domain])))
     if status is not None and (since_ms := freshness.cut_off([run.owner, run.domain])):
         status.unreachable_since_time.FromMilliseconds(min(since_ms.values()))
     return status
@@ -134,14 +140,14 @@ def _owned_runs(state: FederationState, scope: DomainScope) -> list[Run]:
     ]
 
 
-def _urgency(status: rollout_pb2.Rollout) -> str:
-    """Returns the sort key of `active_first`. A state without a time is the newest."""
+def _active_first_key(status: rollout_pb2.Rollout) -> str:
+    """Returns the sort key for `active_first`. A rollout without a state time sorts as the newest."""
     age = 10**15 - status.state_time.ToMilliseconds() if status.HasField("state_time") else 0
     return f"{_RANKS.get(status.state, 0)} {age:016} {status.name}"
 
 
-class _View:
-    """The rollouts of a watch, by name. See `controller.rpc.watching.View`."""
+class _RolloutWatchView:
+    """The rollouts that a watch observes, by name. See `controller.rpc.watching.View`."""
 
     def __init__(self, state: FederationState, scope: DomainScope) -> None:
         self._state, self._scope = state, scope
@@ -151,17 +157,17 @@ class _View:
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         for key in applied.except_nodes():
-            run = run_of(key.domain, key.subject) or source_of(key)
+            run = run_of(key.domain, key.subject) or owner_run_for_key(key)
             if run is not None and key.domain == run.owner and self._scope.holds(run.owner):
                 yield run.name
 
     def keys(self, item: str) -> Iterator[Key]:
-        run = run_named(item)
+        run = parse_run_name(item)
         yield run.key_in(run.owner)
         yield from (
-            Key(run.owner, run.subject, each) for each in (EXISTENCE, POLICY, POLICY_HISTORY)
+            Key(run.owner, run.subject, aspect) for aspect in (EXISTENCE, POLICY, POLICY_HISTORY)
         )
-        if (rollout := rollout_of(self._state, run)) and rollout.id:
+        if (rollout := read_rollout(self._state, run)) and rollout.id:
             yield rollout.id.key_in(run.owner)
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:

@@ -1,12 +1,27 @@
-"""The budget of a rollout: slots for nodes, which the domains of a tree pass on.
+"""Distributes a rollout's disruption budget (`maxUnavailable`) across a tree of domains.
 
-A node takes a slot before its update begins. The domain that declares the rollout has all slots. It gives some of
-them to the domains below, which can use them while they are cut off. So links and crashes never make them exceed it.
+The budget is a number of slots, and a node must acquire a slot before its update starts. The domain that owns the
+rollout starts with all slots. It grants some to its children, which can use them or pass them down even while they are
+disconnected.
 
-All totals only grow. A message that is lost, repeated or late therefore does no harm. Time never frees a slot: only
-the one who holds it can return it. A *holder* is the controller of a domain with the incarnation of its log. After a
-log was restored from an earlier copy, its controller does not know which slots are in use. So it continues as another
-holder, and begins with none. Until another controller tells it about the restore, it can spend slots twice.
+Invariant: each slot belongs to at most one domain at a time, so partitions and crashes cannot cause the budget to be
+exceeded. Each parent-child pair keeps two counters that only increase: the parent writes `granted`, and the child
+writes `returned`. A stale copy of the other side's counter can only make a domain underestimate its free slots, so
+lost, duplicated and delayed messages are harmless. Slots never expire, because a disconnected domain may still be using
+them.
+
+Example, with a budget of 10 and no nodes in the owner domain:
+
+1. Zone A requests 3 slots and zone B requests 20. The owner grants 3 to A and 7 to B.
+2. B is disconnected. It continues to update 7 nodes at a time, and the owner still counts those 7 slots as in use.
+3. A finishes and sets `returned` to 3. Only when the owner sees that value can it grant the 3 slots again.
+
+Accounts are kept per *holder*: a domain's controller together with its log incarnation. A controller that was restored
+from a backup does not know which slots are in use, so it continues as a new holder with none. The invariant does not
+hold until a peer makes it aware of the restore: before then, it can use the same slots twice.
+
+This is an escrow scheme, similar to the bounded counter in Balegas et al., "Extending Eventually Consistent Cloud
+Databases for Enforcing Numeric Invariants" (SRDS 2015). The handling of holders is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -17,81 +32,88 @@ from typing import NamedTuple
 
 
 class Account(NamedTuple):
-    """The slots that one holder gave to another one."""
+    """The slots exchanged between a parent holder and a child holder."""
 
-    #: All slots ever given. The giver decides this.
+    #: The cumulative number of slots granted. Only the parent increases it.
     granted: int = 0
-    #: All slots ever returned. The receiver decides this.
+    #: The cumulative number of slots returned. Only the child increases it.
     returned: int = 0
 
     @property
     def held(self) -> int:
-        """The slots that the receiver has now."""
+        """The number of slots that were granted and have not been returned."""
         return max(0, self.granted - self.returned)
 
 
 @dataclass(frozen=True, slots=True)
 class Ledger:
-    """The slots of one holder."""
+    """All slot accounts of one holder."""
 
-    #: The whole budget, in the domain that declares the rollout. 0 in all others.
+    #: The total budget if this domain owns the rollout, otherwise 0.
     budget: int = 0
-    #: Slots from holders above, by holder. There are several after the controller above was replaced.
+    #: Accounts with the parent domain, by holder. There can be several if the parent's controller was replaced.
     above: Mapping[str, Account] = field(default_factory=dict)
-    #: Slots given to holders below, by holder.
+    #: Accounts with child domains, by holder.
     below: Mapping[str, Account] = field(default_factory=dict)
 
     def free(self, used: int) -> int:
-        """Returns the number of slots that nobody uses. `used` are taken by nodes of the own domain.
+        """Returns the number of free slots, given that this domain's own nodes occupy `used` slots.
 
-        It is negative after the budget was reduced.
+        The result can be negative after the budget has been reduced.
         """
         owned = self.budget + sum(account.held for account in self.above.values())
         return owned - used - sum(account.held for account in self.below.values())
 
 
-class Settled(NamedTuple):
-    """What a holder does with its slots."""
+class SlotAllocation(NamedTuple):
+    """The result of `allocate_slots`."""
 
     ledger: Ledger
-    #: Slots that nodes of the own domain may take now.
+    #: The number of slots that this domain's own nodes may acquire now.
     available: int
-    #: Slots that are needed here and below, and were not there.
+    #: The unmet demand of this domain and its descendants.
     needed: int
-    #: Slots that are in use, and that the holder does not have.
+    #: The number of slots in use beyond the holder's allowance.
     uncovered: int
 
 
-def settle(ledger: Ledger, used: int, demand: int, lacking: Mapping[str, int]) -> Settled:
-    """Divides the free slots between the own domain and the holders below, and returns the others.
+def allocate_slots(
+    ledger: Ledger, used: int, demand: int, child_demand: Mapping[str, int]
+) -> SlotAllocation:
+    """Divides the free slots between a domain's own nodes and its children, and gives any surplus back to the parent.
 
-    `demand` slots are needed for nodes of the own domain, besides the `used` ones. `lacking` says what each holder
-    below needs.
+    Args:
+        ledger: The holder's current accounts.
+        used: The number of slots that the domain's own nodes occupy.
+        demand: The number of additional slots that the domain's own nodes need.
+        child_demand: The number of additional slots that each child holder needs.
     """
     uncovered = max(0, -ledger.free(used))
     free = max(0, ledger.free(used))
-    needs = {"": demand, **lacking}
-    shares = divide(free, needs)
+    needs = {"": demand, **child_demand}
+    shares = divide_fairly(free, needs)
     available = shares.pop("")
-    below = dict(ledger.below)
+    downstream = dict(ledger.below)
     for holder, share in shares.items():
-        account = below.get(holder, Account())
-        below[holder] = account._replace(granted=account.granted + share)
+        account = downstream.get(holder, Account())
+        downstream[holder] = account._replace(granted=account.granted + share)
     unused = free - available - sum(shares.values())
-    above = {}
+    upstream = {}
     for holder, account in ledger.above.items():
         surplus = min(unused, account.held)
-        above[holder] = account._replace(returned=account.returned + surplus)
+        upstream[holder] = account._replace(returned=account.returned + surplus)
         unused -= surplus
-    missing = sum(needs.values()) - available - sum(shares.values())
-    return Settled(Ledger(ledger.budget, above, below), available, missing, uncovered)
+    unmet_demand = sum(needs.values()) - available - sum(shares.values())
+    return SlotAllocation(
+        Ledger(ledger.budget, upstream, downstream), available, unmet_demand, uncovered
+    )
 
 
-def divide(slots: int, needs: Mapping[str, int]) -> dict[str, int]:
-    """Divides slots so that all get the same, but nobody more than it needs."""
+def divide_fairly(slots: int, needs: Mapping[str, int]) -> dict[str, int]:
+    """Divides slots with max-min fairness: all requesters get an equal share, capped at their demand."""
     shares = {}
-    for number, (name, need) in enumerate(sorted(needs.items(), key=lambda each: each[1])):
-        # Rounded up: if there are fewer slots than names, the first ones get one each.
-        shares[name] = min(need, -(-slots // (len(needs) - number)))
+    for index, (name, need) in enumerate(sorted(needs.items(), key=lambda item: item[1])):
+        # Round up, so that if there are fewer slots than requesters, the first requesters get one each.
+        shares[name] = min(need, -(-slots // (len(needs) - index)))
         slots -= shares[name]
     return shares

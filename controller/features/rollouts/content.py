@@ -1,6 +1,6 @@
-"""Prefetches releases: to a controller ahead of its wave, and to nodes ahead of their window (decision 148).
+"""Prefetches releases to controllers before their wave opens, and to nodes before their maintenance window.
 
-Nothing here is written to the log. If prefetching fails, a release is fetched when an update needs it.
+Prefetching writes nothing to the log. If it fails, the release is fetched when an update needs it.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.counts import total
+from controller.features.rollouts.counts import count_nodes
 from controller.features.rollouts.engine import affects_assignments
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import Rollout, record_of, rollout_of
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
@@ -38,21 +38,23 @@ from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.transfers import MAX_READERS, Payloads
 
-#: The interval between two passes.
+#: The interval between prefetch passes.
 PASS_S: Final = 1.0
 
-#: Nodes whose releases are computed in one pass, per rollout and domain. Each takes half a millisecond.
+#: Maximum number of nodes to evaluate per pass, rollout and domain. A node takes about half a millisecond.
 NODES_PER_PASS: Final = 100
 
-#: More nodes are notified only while fewer downloads are running. The remaining capacity is for updates.
+#: Nodes are told to prefetch only while fewer than this many downloads are running. The remaining capacity is reserved
+#: for updates.
 MAX_DOWNLOADS: Final = MAX_READERS // 4
 
-#: The retry delay if the parent was unreachable, and if a user must upload the payload or free space first.
+#: Retry delays. The short delay applies if the parent was unreachable, and the long delay if a user must first upload
+#: the payload or free disk space.
 RETRY_S, SLOW_RETRY_S = 15.0, 120.0
 
 _UNKNOWN: Final = -1
 
-#: The aspects of a node that decide which releases it gets.
+#: The node aspects that determine which releases a node receives.
 _NODE_ASPECTS: Final = (
     aspects.INVENTORY,
     aspects.NODE_SPEC,
@@ -64,39 +66,40 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Outlook:
-    """The releases that one rollout will bring to the nodes of one domain."""
+class _PrefetchPlan:
+    """The releases that one rollout will deliver to the nodes of one domain."""
 
     nodes: RolloutNodes
     #: Results of `DesiredStates.upcoming`.
     contents: Interner[bytes] = field(default_factory=lambda: Interner(b""))
     #: For each row, its code in `contents`, or `_UNKNOWN`.
     codes: Rows = field(default_factory=lambda: np.empty(0, np.int64))
-    #: The rows that will get a release, as long as none can start before the next relevant commit.
+    #: The cached rows of the nodes that will receive a release. Set only while none of these nodes can start before the
+    #: next relevant commit.
     dormant: Rows | None = None
 
 
-class ContentAhead:
+class ReleasePrefetcher:
     """Fetches the releases that rollouts will need, and tells waiting nodes to fetch them. Runs on the leader."""
 
     def __init__(self, replica: Replica, links: LinkManager, payloads: Payloads) -> None:
         self._replica, self._state = replica, replica.state
         self._links, self._withheld = links.links, links.drift_corrector.withheld
         self._payloads = payloads
-        #: The runs with waiting nodes. None: the outlook must be computed again.
-        self._outlooks: dict[Run, _Outlook | None] = {}
+        #: The prefetch plan of each run that has waiting nodes. A value of None means that the plan must be recomputed.
+        self._outlooks: dict[Run, _PrefetchPlan | None] = {}
         self._has_scanned = False
-        #: The nodes whose releases may have changed, and those for which that will be true after their first report.
+        #: The nodes to re-evaluate in the next pass, and the nodes to re-evaluate after their first report.
         self._changed: set[str] = set()
         self._unreported: set[str] = set()
-        #: When to fetch each wanted payload, in monotonic seconds. None: it has arrived.
+        #: When to fetch each required payload, in monotonic seconds, or None if it has been fetched.
         self._due_s: dict[str, float | None] = {}
         self._notified: set[str] = set()
 
     async def run(self, _: Journal) -> None:
         """Runs until cancelled."""
         self._has_scanned = False
-        fetching: asyncio.Task[None] | None = None
+        fetch_task: asyncio.Task[None] | None = None
         with self._replica.changes.listen(self.note):
             async with asyncio.TaskGroup() as tasks:
                 while True:
@@ -104,13 +107,13 @@ class ContentAhead:
                     try:
                         await self.look_ahead()
                     except Exception:  # noqa: BLE001 rollouts continue without prefetching
-                        _log.exception("failed to find upcoming content")
+                        _log.exception("failed to determine which releases to prefetch")
                         await asyncio.sleep(SLOW_RETRY_S)
-                    if self._due_s and (fetching is None or fetching.done()):
-                        fetching = tasks.create_task(self.fetch_due())
+                    if self._due_s and (fetch_task is None or fetch_task.done()):
+                        fetch_task = tasks.create_task(self.fetch_due())
 
     def note(self, applied: AppliedCommit) -> None:
-        """Invalidates what a commit has changed."""
+        """Invalidates the cached results that a commit affects."""
         if applied.authority_changed:
             self._has_scanned = False
         for key in applied.of(aspects.ROLLOUT_RUN):
@@ -124,66 +127,77 @@ class ContentAhead:
             reported = (key.subject for key in applied.of(aspects.ACTUAL_STATE))
             self._changed.update(self._unreported.intersection(reported))
             if applied.of(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
-                for outlook in filter(None, self._outlooks.values()):
-                    outlook.dormant = None
+                for plan in filter(None, self._outlooks.values()):
+                    plan.dormant = None
 
     async def look_ahead(self) -> None:
-        """Makes one pass: finds the wanted payloads, and notifies nodes of those that have arrived."""
+        """Runs one pass: determines the required payloads, and notifies nodes of payloads that are ready to
+        download.
+        """
         state, ids = self._state, self._replica.nodes.columns.ids
         if not self._has_scanned:
             domains = filter(self._decides, state.authority.records)
-            self._outlooks = dict.fromkeys(run for each in domains for run in runs_in(state, each))
+            self._outlooks = dict.fromkeys(
+                run for domain in domains for run in runs_in(state, domain)
+            )
             self._has_scanned = True
         changed, self._changed = self._changed, set()
         self._unreported -= changed
-        rows = [row for s in changed if (row := ids.row_of(s.partition("/")[2])) is not None]
-        for node in [each for each in self._withheld if self._links.get(each) is None]:
+        rows = [
+            row for subject in changed if (row := ids.row_of(subject.partition("/")[2])) is not None
+        ]
+        for node in [node_id for node_id in self._withheld if self._links.get(node_id) is None]:
             del self._withheld[node]
         by_node, contents = defaultdict(bytes, self._withheld), set(self._withheld.values())
         for run in list(self._outlooks):
-            if (outlook := self._outlook_of(run)) is None:
+            if (plan := self._outlook_of(run)) is None:
                 continue
-            outlook.codes[[row for row in rows if row < len(outlook.codes)]] = _UNKNOWN
-            if rows or outlook.dormant is None:
-                coming, waiting = await self._coming(outlook)
+            plan.codes[[row for row in rows if row < len(plan.codes)]] = _UNKNOWN
+            if rows or plan.dormant is None:
+                recipient_rows, waiting_rows = await self._coming(plan)
             else:
-                coming, waiting = outlook.dormant, np.empty(0, np.int64)
-            values = outlook.contents.values
-            contents.update(values[code] for code in np.unique(outlook.codes[coming]))
-            for row, code in zip(waiting.tolist(), outlook.codes[waiting].tolist(), strict=True):
-                by_node[ids.id_of(row)] += values[code]  # Concatenated messages merge.
-        self._due_s = {d: self._due_s.get(d, 0.0) for each in contents for d in _digests_in(each)}
+                recipient_rows, waiting_rows = plan.dormant, np.empty(0, np.int64)
+            values = plan.contents.values
+            contents.update(values[code] for code in np.unique(plan.codes[recipient_rows]))
+            for row, code in zip(
+                waiting_rows.tolist(), plan.codes[waiting_rows].tolist(), strict=True
+            ):
+                # Concatenating protobuf messages merges them.
+                by_node[ids.id_of(row)] += values[code]
+        self._due_s = {
+            digest: self._due_s.get(digest, 0.0)
+            for content in contents
+            for digest in _digests_in(content)
+        }
         self._notify(by_node)
 
     def _decides(self, domain: str) -> bool:
         return self._state.authority.is_decided_by(self._state.controller, domain)
 
-    def _outlook_of(self, run: Run) -> _Outlook | None:
-        """Returns the outlook of a run, or None if there is nothing to prefetch. Forgets runs without waiting nodes."""
-        state, outlook = self._state, self._outlooks[run]
-        is_waiting = total(record_of(state, run, run.domain).waves, "ready", "deferred")
-        rollout = (
-            (outlook.nodes.rollout if outlook else rollout_of(state, run)) if is_waiting else None
-        )
+    def _outlook_of(self, run: Run) -> _PrefetchPlan | None:
+        """Returns a run's prefetch plan, or None if there is nothing to prefetch. Drops runs without waiting nodes."""
+        state, plan = self._state, self._outlooks[run]
+        is_waiting = count_nodes(read_run_record(state, run, run.domain).waves, "ready", "deferred")
+        rollout = (plan.nodes.rollout if plan else read_rollout(state, run)) if is_waiting else None
         job = rollout.job if rollout else None
         if rollout is None or (job and (rollout.is_aborted or job.has_expired(wall_clock_ms()))):
             del self._outlooks[run]
             return None
-        outlook = self._outlooks[run] = outlook or _Outlook(RolloutNodes(state, rollout))
+        plan = self._outlooks[run] = plan or _PrefetchPlan(RolloutNodes(state, rollout))
         index = ReleaseIndex(state)
-        has_artifacts = any(any(index.all_artifacts(each)) for each in index.path(run.domain))
-        return outlook if has_artifacts and not (job and rollout.unapproved) else None
+        has_artifacts = any(any(index.all_artifacts(domain)) for domain in index.path(run.domain))
+        return plan if has_artifacts and not (job and rollout.unapproved) else None
 
-    async def _coming(self, outlook: _Outlook) -> tuple[Rows, Rows]:
-        """Returns the rows of the nodes that will get a release, and of those that wait only for a window or a slot."""
-        columns, rollout = self._replica.nodes.columns, outlook.nodes.rollout
-        selection = outlook.nodes.select(
-            Snapshot(columns, wall_clock_ms(), {}), obeys_windows=False
-        )
-        added = np.full(len(columns) - len(outlook.codes), _UNKNOWN)
-        codes = outlook.codes = np.concatenate([outlook.codes, added])
-        rows, is_coming = selection.rows, selection.flag("changes")
-        if len(unknown := rows[is_coming & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
+    async def _coming(self, plan: _PrefetchPlan) -> tuple[Rows, Rows]:
+        """Returns the rows of the nodes that will receive a release, and the subset waiting only for a window or a
+        slot.
+        """
+        columns, rollout = self._replica.nodes.columns, plan.nodes.rollout
+        selection = plan.nodes.select(Snapshot(columns, wall_clock_ms(), {}), obeys_windows=False)
+        added = np.full(len(columns) - len(plan.codes), _UNKNOWN)
+        codes = plan.codes = np.concatenate([plan.codes, added])
+        rows, is_recipient = selection.rows, selection.flag("changes")
+        if len(unknown := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
             assignments, desired = (
                 Assignments(self._state, rollout.run.domain),
                 DesiredStates(self._state),
@@ -192,18 +206,20 @@ class ContentAhead:
                 node = assignments.of(f"nodes/{(node_id := columns.ids.id_of(row))}")
                 if not node.report.actual.ByteSize():
                     self._unreported.add(node.subject)
-                codes[row] = outlook.contents.code(
+                codes[row] = plan.contents.code(
                     desired.upcoming(node.domain, node_id, _versions_for(node, rollout))
                 )
                 await asyncio.sleep(0)
-        is_coming &= codes[rows] > 0
-        may_start = is_reachable(selection.snapshot, rows[is_coming & selection.flag("may_step")])
+        is_recipient &= codes[rows] > 0
+        may_start = is_reachable(
+            selection.snapshot, rows[is_recipient & selection.flag("may_step")]
+        )
         is_active = len(unknown) or may_start.any() or self._replica.nodes.freshness().pending
-        outlook.dormant = None if is_active else rows[is_coming]
-        return rows[is_coming], rows[is_coming & selection.startable()]
+        plan.dormant = None if is_active else rows[is_recipient]
+        return rows[is_recipient], rows[is_recipient & selection.startable()]
 
     async def fetch_due(self) -> None:
-        """Fetches the payloads that are due one at a time, because updates in progress share the link."""
+        """Fetches the payloads that are due. They are fetched sequentially, to leave bandwidth for running updates."""
         for digest in sorted(self._due_s):
             due_s = self._due_s.get(digest)
             if due_s is None or due_s > time.monotonic():
@@ -211,12 +227,12 @@ class ContentAhead:
             try:
                 await self._payloads.fetch(digest)
                 self._due_s[digest] = None
-            except PayloadError as error:  # `get payload` shows it.
+            except PayloadError as error:  # `souverixctl get payload` reports the error.
                 pause_s = RETRY_S if isinstance(error, PayloadUnavailable) else SLOW_RETRY_S
                 self._due_s[digest] = time.monotonic() + pause_s
 
     def _notify(self, by_node: dict[str, bytes]) -> None:
-        """Notifies some nodes of releases that have arrived, and all nodes whose release was withdrawn."""
+        """Tells nodes which releases to prefetch, up to the download limit. Withdrawals are always sent."""
         capacity = MAX_DOWNLOADS - self._payloads.downloads
         for node in [*by_node, *self._notified.difference(by_node)]:
             link, content = self._links.get(node), by_node.get(node, b"")
@@ -224,7 +240,9 @@ class ContentAhead:
                 self._notified.discard(node)
                 continue
             if content and content != link.upcoming:
-                if capacity > 0 and all(self._due_s[each] is None for each in _digests_in(content)):
+                if capacity > 0 and all(
+                    self._due_s[digest] is None for digest in _digests_in(content)
+                ):
                     capacity -= 1
                 else:
                     content = b""
@@ -245,7 +263,10 @@ def _versions_for(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
     """Returns the version of each component that the node's next step would update."""
     if rollout.job:
         return {
-            name: each.target_version
-            for name, each in rollout.job.spec.action.apply_config.components.items()
+            name: spec.target_version
+            for name, spec in rollout.job.spec.action.apply_config.components.items()
         }
-    return {each.name: each.version for each in node.changes(rollout.run.name, rollout.target)}
+    return {
+        component.name: component.version
+        for component in node.changes(rollout.run.name, rollout.target)
+    }

@@ -1,4 +1,4 @@
-"""ControlRollout: authorizes and records what users do to the rollout of a policy or a job."""
+"""ControlRollout: authorizes and records user actions on the rollout of a policy or job."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ from souverix.v1.rollout_pb2 import (
 _JOB = ResourceKind(job_pb2.Job, "jobs", JOB)
 
 #: These actions only protect the fleet, so a disconnected controller needs no autonomy for them.
-_STOPS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT)
+_STOP_ACTIONS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT)
 
 
 class RolloutControl(ServicePart):
-    """The ControlRollout method of one replica."""
+    """Implements ControlRollout on one replica."""
 
     async def control_rollout(
         self, request: ControlRolloutRequest, caller: Caller
@@ -90,7 +90,7 @@ class RolloutControl(ServicePart):
         caller: Caller,
     ) -> str:
         facts, override_domain = context.proposal, ""
-        if request.action not in _STOPS:
+        if request.action not in _STOP_ACTIONS:
             check_autonomy(context, permissions_to_roll_out(history), history.owner)
         if request.action == ROLLOUT_ACTION_APPROVE:
             _require_second_user(caller.principal, history.authors, history.name)
@@ -126,11 +126,11 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
         raise WrongState(f"{job.name} is now at revision {job.revision}", subject=job.name)
     if job.marks.has_abort and request.action != ROLLOUT_ACTION_ABORT:
         raise WrongState(
-            f"{job.name} was aborted, which is final; create another job", subject=job.name
+            f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name
         )
     if job.has_expired(facts.wall_ms):
-        raise WrongState(f"{job.name} has expired; create another job", subject=job.name)
-    if request.action in _STOPS:
+        raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)
+    if request.action in _STOP_ACTIONS:
         draft = stopped_by_user(facts, job.rollout, request, principal, facts.wall_ms)
     else:
         check_autonomy(context, permissions_to_run(job.spec.action), job.rollout.owner)

@@ -9,7 +9,7 @@ from souverix.v1 import rollout_pb2
 
 Counts = rollout_pb2.RolloutWaveCounts
 
-#: The fields of `RolloutWaveCounts` that count nodes, problems first. Each node is in exactly one.
+#: The `RolloutWaveCounts` fields that count nodes, with problem states first. Every node is in exactly one state.
 NODE_STATES: Final = (
     "stuck", "failed", "silent", "blocked", "updating", "soaking", "ready", "deferred",
     "overridden", "unchanged", "succeeded",
@@ -17,26 +17,26 @@ NODE_STATES: Final = (
 
 FAILED: Final = ("stuck", "failed", "silent")
 IN_PROGRESS: Final = ("updating", "soaking")
-#: The states that a wave waits for.
+#: A wave is not finished while any of its nodes is in one of these states.
 ACTIVE: Final = ("ready", *IN_PROGRESS)
 #: The states that keep a rollout from completing.
 UNFINISHED: Final = (*ACTIVE, "deferred", "silent", "stuck")
 
 
-def total(waves: Iterable[Counts], *states: str) -> int:
-    """Returns the number of nodes in some states."""
+def count_nodes(waves: Iterable[Counts], *states: str) -> int:
+    """Returns the total number of nodes in the given states."""
     return sum(getattr(wave, state) for wave in waves for state in states)
 
 
-def added_up(domains: Sequence[Sequence[Counts]]) -> list[Counts]:
-    """Sums the counts of several domains by wave.
+def sum_by_wave(domains: Sequence[Sequence[Counts]]) -> list[Counts]:
+    """Sums the node counts of several domains, wave by wave.
 
-    The first domain determines the number of waves. Additional waves from an older strategy join the last one.
+    The first domain determines the number of waves. Extra waves from an older strategy are added to the last wave.
     """
     sums = [Counts() for _ in domains[0]]
     for waves in domains:
         for index, counts in enumerate(waves):
-            into = sums[min(index, len(sums) - 1)]
+            wave_sum = sums[min(index, len(sums) - 1)]
             for field, count in counts.ListFields():
-                setattr(into, field.name, getattr(into, field.name) + count)
+                setattr(wave_sum, field.name, getattr(wave_sum, field.name) + count)
     return sums

@@ -1,7 +1,9 @@
-"""Decides and drafts what a controller does next about its rollouts. It does no I/O, so the simulation runs it too.
+"""The rollout engine, which decides and drafts the next writes for each rollout.
 
-The engine is driven by events and deadlines. `note` and `note_rows` return the runs to decide again. A finished run
-keeps no state here, and wakes up only when its policy changes or a node falls behind.
+The engine performs no I/O, so the simulation tests can run it unchanged. It works on *runs*: a run is one domain's part
+in a rollout. The caller passes in commits and read model updates, receives the affected runs, and calls `decide` for
+them. The engine keeps no state for a finished run, and re-evaluates it only when its policy changes or a node falls
+behind.
 """
 
 from __future__ import annotations
@@ -14,27 +16,32 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from controller.features.rollouts.accounts import has_slots
-from controller.features.rollouts.counts import Counts, added_up
-from controller.features.rollouts.nodes import OwnNodes, RolloutNodes, Selection, Start
+from controller.features.rollouts.counts import Counts, sum_by_wave
+from controller.features.rollouts.nodes import (
+    LocalNodeSummary,
+    RolloutNodes,
+    RolloutSelection,
+    StepStart,
+)
 from controller.features.rollouts.progress import set_state
-from controller.features.rollouts.roles import Roles
+from controller.features.rollouts.roles import RolloutRoles
 from controller.features.rollouts.rollout import (
     Rollout,
-    record_of,
-    rollout_of,
-    source_of,
-    why_unapproved_below,
+    owner_run_for_key,
+    read_rollout,
+    read_run_record,
+    why_unapproved_downstream,
 )
 from controller.features.rollouts.run import (
+    AutomaticStop,
     NextRun,
-    Stop,
-    Surroundings,
-    holder_of,
+    RolloutTreeView,
     next_run,
-    surroundings_of,
+    read_tree_view,
+    slot_holder_id,
 )
 from controller.features.rollouts.starting import start_job_steps, start_policy_steps
-from controller.features.rollouts.states import Situation, state_in
+from controller.features.rollouts.states import RolloutConditions, derive_state
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.record import Step, assignment_of, step_of
 from controller.fleet.facts import Facts, set_time
@@ -52,7 +59,7 @@ from souverix.internal.v1.assignment_pb2 import Standings
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
-#: Aspects of a node that change how it is counted. Its row is refreshed before the next decision.
+#: The node aspects that affect rollout counts. When one changes, the node's row is refreshed before the next decision.
 _NODE_ASPECTS: Final = (
     aspects.NODE_ASSIGNMENT,
     aspects.EXISTENCE,
@@ -62,22 +69,22 @@ _NODE_ASPECTS: Final = (
     aspects.LIFECYCLE,
 )
 
-#: Aspects that can affect every run: freezes, approval requirements and clashing domain IDs.
+#: Aspects that can affect every run: freezes, approval requirements and domain ID collisions.
 _DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.APPROVAL_REQUIREMENT, aspects.NAME_COLLISION)
 
 _JOB_ENDED: Final = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_EXPIRED)
 
 
-class Decision(NamedTuple):
-    """What a domain does next about one rollout."""
+class RolloutDecision(NamedTuple):
+    """A domain's next actions for one rollout."""
 
     rollout: Rollout
     #: The record and the marks to write, or None if they are up to date.
     update: NextRun | None = None
-    starts: Sequence[Start] = ()
-    #: When to decide again even if nothing happens, in milliseconds since the epoch.
+    starts: Sequence[StepStart] = ()
+    #: When to re-evaluate the run even if nothing changes, in milliseconds since the epoch.
     deadline_ms: int | None = None
-    #: Whether the controller stands in for the master-of-record.
+    #: Whether the controller is acting for a disconnected master-of-record.
     unconfirmed: bool = False
 
     @property
@@ -86,11 +93,11 @@ class Decision(NamedTuple):
         return self.update is not None or bool(self.starts)
 
 
-class _Active(NamedTuple):
+class _ActiveRun(NamedTuple):
     """An unfinished run."""
 
     nodes: RolloutNodes
-    #: Which changes of any row in the domain wake the run. A node that is behind always does.
+    #: The kinds of node change that trigger re-evaluation. A node that is behind its target always triggers it.
     wakes_on: NodeChange
 
 
@@ -99,19 +106,21 @@ class Engine:
 
     def __init__(self, state: FederationState, controller: str, live: LiveColumns) -> None:
         self._state, self._controller, self._live = state, controller, live
-        self.roles = Roles(state, controller)
-        self._active: dict[str, dict[Run, _Active]] = {}
+        self.roles = RolloutRoles(state, controller)
+        self._active: dict[str, dict[Run, _ActiveRun]] = {}
         #: The nodes whose rows must be refreshed, or None for all outdated rows.
         self._changed: set[str] | None = None
 
     def runs(self) -> list[Run]:
-        """Returns all runs that this controller drives or was driving. Decide them again when the roles change."""
+        """Returns all runs that this controller drives or was driving. Re-evaluate them when the roles change."""
         self._changed = None
         domains = filter(self.roles.drives, self._state.authority.records)
-        return [run for each in domains for run in runs_in(self._state, each)] + self._all_active()
+        return [
+            run for domain in domains for run in runs_in(self._state, domain)
+        ] + self._all_active()
 
     def active_in(self, domain: str) -> list[Run]:
-        """Returns a domain's unfinished runs. Decide them again when a child connects or disconnects."""
+        """Returns a domain's unfinished runs. Re-evaluate them when a child connects or disconnects."""
         return list(self._active.get(domain, ()))
 
     def note(self, applied: AppliedCommit) -> list[Run]:
@@ -138,7 +147,9 @@ class Engine:
         for domain_code, standings_code in sorted(set(zip(*codes, strict=True))):
             domain = columns.values["domain"].values[domain_code]
             runs += [
-                run for run, each in self._active.get(domain, {}).items() if change & each.wakes_on
+                run
+                for run, active in self._active.get(domain, {}).items()
+                if change & active.wakes_on
             ]
             if (
                 standings_code
@@ -146,7 +157,7 @@ class Engine:
                 and self.roles.drives(domain)
             ):
                 behind = policies_behind(columns.values["standings"].values[standings_code])
-                runs += [Run(domain, *each) for each in behind]
+                runs += [Run(domain, *policy) for policy in behind]
         return runs
 
     def refresh(self, limit: int) -> bool:
@@ -166,20 +177,35 @@ class Engine:
 
     def decide(
         self, run: Run, origin: Origin, now_ms: int, unreachable: Collection[str] = ()
-    ) -> Decision | None:
-        """Returns what to do about a run, or None if it is not needed. Call `refresh` first.
+    ) -> RolloutDecision | None:
+        """Returns the next actions for a run, or None if the run has no work. Call `refresh` first.
 
-        `unreachable` lists the child domains that are disconnected. Raises `InvalidWrite` for an invalid filter.
+        Args:
+            run: The run to evaluate.
+            origin: This controller and its log incarnation, which identify the slot holder.
+            now_ms: The current time, in milliseconds since the epoch.
+            unreachable: The child domains that are disconnected.
+
+        Raises:
+            InvalidWrite: If one of the rollout's node filters is invalid.
         """
         state, rollout = self._state, self._rollout_of(run)
         active = self._active.get(run.domain, {}).pop(run, None)
         if rollout is None:
             return None
-        before = record_of(state, run, run.domain)
+        previous_record = read_run_record(state, run, run.domain)
         stands_in = self.roles.stands_in(run.domain)
-        holder = before.holder if stands_in else holder_of(before, state, run.domain, origin)
+        holder = (
+            previous_record.holder
+            if stands_in
+            else slot_holder_id(previous_record, state, run.domain, origin)
+        )
         if rollout.job and rollout.job.has_expired(now_ms):
-            return _expire(rollout, before, holder) if run.is_owner and not stands_in else None
+            return (
+                _expire_job(rollout, previous_record, holder)
+                if run.is_owner and not stands_in
+                else None
+            )
         nodes = active.nodes if active else None
         if (
             nodes is None
@@ -188,50 +214,58 @@ class Engine:
         ):
             nodes = RolloutNodes(state, rollout)
         selection = nodes.select(Snapshot(self._live.columns, now_ms, {}))
-        around = surroundings_of(state, rollout, unreachable)
-        own = self._with_silent_children(
-            selection.summary(nodes.wave_count), rollout, around, selection.snapshot
+        tree_view = read_tree_view(state, rollout, unreachable)
+        local_nodes = self._with_silent_children(
+            selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
         if not rollout.is_stable:
-            own = own._replace(expects_nodes=nodes.expects_nodes(selection))
-        if own.failed and not (rollout.job or rollout.is_aborted):
-            own = own._replace(sample_failure=_describe_failure(state, run, own.failed[0]))
+            local_nodes = local_nodes._replace(expects_nodes=nodes.expects_nodes(selection))
+        if local_nodes.failed and not (rollout.job or rollout.is_aborted):
+            local_nodes = local_nodes._replace(
+                sample_failure=_describe_failure(state, run, local_nodes.failed[0])
+            )
         if not (can_deliver := self.roles.can_deliver(run.domain)):
-            own = own._replace(demand=0)
+            local_nodes = local_nodes._replace(demand=0)
 
-        # A child's stop takes effect here in the same commit as the counts that caused it.
-        adopts = rollout.id is not None and marks.adopted(state, rollout.id, run.domain) is not None
+        # Adopt a child's pause or abort in the same commit as the failure counts that caused it.
+        adopts_stop = (
+            rollout.id is not None and marks.adopted(state, rollout.id, run.domain) is not None
+        )
         update = next_run(
-            before, holder, replace(rollout, is_paused=True) if adopts else rollout, around, own
+            previous_record,
+            holder,
+            replace(rollout, is_paused=True) if adopts_stop else rollout,
+            tree_view,
+            local_nodes,
         )
         if not update.is_finished:
-            self._active.setdefault(run.domain, {})[run] = _Active(
-                nodes, _wakes_on(rollout, selection)
+            self._active.setdefault(run.domain, {})[run] = _ActiveRun(
+                nodes, _wake_triggers(rollout, selection)
             )
         starts = selection.starts(update.slots, is_covered=update.is_covered) if can_deliver else []
         if stands_in:
-            update, starts = self._as_stand_in(rollout, before, update.stop, selection)
-        if adopts or update.stop:
-            return Decision(rollout, update, unconfirmed=stands_in)
+            update, starts = self._as_stand_in(rollout, previous_record, update.stop, selection)
+        if adopts_stop or update.stop:
+            return RolloutDecision(rollout, update, unconfirmed=stands_in)
         deadlines_ms = (
             nodes.deadline_ms(selection),
             rollout.job.expire_ms if rollout.job else None,
         )
-        return Decision(
+        return RolloutDecision(
             rollout,
-            update if update.record != before or update.promotes else None,
+            update if update.record != previous_record or update.promotes else None,
             starts,
             min(filter(None, deadlines_ms), default=None),
             stands_in,
         )
 
-    def write(self, proposal: Proposal, decision: Decision) -> Decision | None:
-        """Drafts a decision, and returns what is left for the next commit. Decide the run again afterwards."""
+    def write(self, proposal: Proposal, decision: RolloutDecision) -> RolloutDecision | None:
+        """Drafts a decision's writes, and returns the part left for the next commit. Re-evaluate the run afterwards."""
         rollout, update, starts, _, unconfirmed = decision
         run, roles = rollout.run, self.roles
-        # A draft can wait, for example for disk space, and the role or the policy can change meanwhile.
+        # The write may have been delayed, for example by low disk space, and the role or policy may have changed since.
         has_role = roles.drives(run.domain) and roles.stands_in(run.domain) == unconfirmed
-        if not has_role or rollout_of(proposal, run) != rollout:
+        if not has_role or read_rollout(proposal, run) != rollout:
             return None
         if update is not None:
             self._write_update(proposal, rollout, update, unconfirmed=unconfirmed)
@@ -240,23 +274,29 @@ class Engine:
         if rollout.job:
             start_job_steps(proposal, rollout, rollout.job, starts, self._controller)
             return None
-        rest = start_policy_steps(
+        remaining_starts = start_policy_steps(
             proposal, rollout, starts, self._controller, unconfirmed=unconfirmed
         )
-        return decision._replace(update=None, starts=rest) if rest else None
+        return decision._replace(update=None, starts=remaining_starts) if remaining_starts else None
 
     def _as_stand_in(
-        self, rollout: Rollout, before: RolloutRun, stop: Stop | None, selection: Selection
-    ) -> tuple[NextRun, list[Start]]:
-        """Returns what may be done without the master-of-record: a stop, and the steps that spend no slot."""
-        # The record does not change, so only the marks show whether these failures were already handled.
+        self,
+        rollout: Rollout,
+        before: RolloutRun,
+        stop: AutomaticStop | None,
+        selection: RolloutSelection,
+    ) -> tuple[NextRun, list[StepStart]]:
+        """Returns the actions allowed without the master-of-record: stopping, and starting steps that need no
+        new slot.
+        """
+        # A stand-in does not update the run record, so only the marks show whether these failures were already handled.
         if stop and not self._stopped(self._state, rollout, stop, selection.snapshot.now_ms):
             stop = None
         starts = selection.starts_without_budget(may_pin=self.roles.may_operate_isolated())
         return NextRun(before, stop=stop), starts
 
     def _stopped(
-        self, facts: Facts, rollout: Rollout, stop: Stop, now_ms: int
+        self, facts: Facts, rollout: Rollout, stop: AutomaticStop, now_ms: int
     ) -> marks.Draft | None:
         if rollout.id is None:
             return None
@@ -281,44 +321,51 @@ class Engine:
             write_marks(adopted := marks.adopted(proposal, rollout.id, run.domain))
             if update.promotes and adopted is None:
                 write_marks(marks.promoted(proposal, rollout.id, now_ms))
-            if (stop or adopted) and run.is_owner and (stopped := rollout_of(proposal, run)):
+            if (stop or adopted) and run.is_owner and (stopped := read_rollout(proposal, run)):
                 state = record.state
                 set_state(record, stopped)
                 if record.state != state:
                     record.ClearField("state_time")
         if record.state and not record.HasField("state_time"):
             set_time(record.state_time, now_ms)
-        if not unconfirmed and record != record_of(proposal, run, run.domain):
+        if not unconfirmed and record != read_run_record(proposal, run, run.domain):
             proposal.write(*run.key_in(run.domain), record, principal=principal)
 
     def _all_active(self) -> list[Run]:
         return [run for runs in self._active.values() for run in runs]
 
     def _rollout_of(self, run: Run) -> Rollout | None:
-        """Returns the rollout of a run that is needed."""
+        """Returns a run's rollout, or None if this controller has no work to do for the run."""
         state = self._state
-        is_own = self.roles.drives(run.domain) and state.authority.is_within(run.domain, run.owner)
-        if not is_own or (rollout := rollout_of(state, run)) is None:
+        is_driven_here = self.roles.drives(run.domain) and state.authority.is_within(
+            run.domain, run.owner
+        )
+        if not is_driven_here or (rollout := read_rollout(state, run)) is None:
             return None
-        own, lead = record_of(state, run, run.domain), record_of(state, run, run.owner)
+        record, owner_record = (
+            read_run_record(state, run, run.domain),
+            read_run_record(state, run, run.owner),
+        )
         if rollout.job:
-            has_ended = lead.state in _JOB_ENDED or (
-                lead.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not lead.used
+            has_ended = owner_record.state in _JOB_ENDED or (
+                owner_record.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not owner_record.used
             )
-            return None if has_ended and rollout.is_counted_in(lead) else rollout
-        if rollout.is_staged or own.state not in (0, rollout_pb2.ROLLOUT_STATE_COMPLETED):
+            return None if has_ended and rollout.is_counted_in(owner_record) else rollout
+        if rollout.is_staged or record.state not in (0, rollout_pb2.ROLLOUT_STATE_COMPLETED):
             return rollout
-        if run.is_owner and (rollout.unapproved or why_unapproved_below(state, run)):
+        if run.is_owner and (rollout.unapproved or why_unapproved_downstream(state, run)):
             return rollout
-        # The accounts of an earlier staged revision must still be settled.
+        # Slots from an earlier staged revision may still have to be returned.
         tree = state.authority
         neighbors = (run.domain, tree.records[run.domain].parent, *tree.children_of(run.domain))
         return (
-            rollout if any(has_slots(record_of(state, run, each)) for each in neighbors) else None
+            rollout
+            if any(has_slots(read_run_record(state, run, domain)) for domain in neighbors)
+            else None
         )
 
     def _runs_reading(self, key: Key) -> Iterable[Run]:
-        """Returns the runs that depend on a key that does not belong to a node."""
+        """Returns the runs that depend on a non-node key."""
         tree = self._state.authority
         if key.aspect == aspects.ROLLOUT_RUN and (run := run_of(key.domain, key.subject)):
             parent = (tree.path_of(run.domain) or ())[-2:-1]
@@ -327,39 +374,49 @@ class Engine:
                 if run.is_owner
                 else (*parent, run.domain, *tree.children_of(run.domain))
             )
-            return [run._replace(domain=each) for each in readers if self.roles.drives(each)]
-        if source := source_of(key):
+            return [run._replace(domain=domain) for domain in readers if self.roles.drives(domain)]
+        if source := owner_run_for_key(key):
             self._changed = None
             return [
-                source._replace(domain=each)
-                for each in tree.subtree_of(source.owner)
-                if self.roles.drives(each)
+                source._replace(domain=domain)
+                for domain in tree.subtree_of(source.owner)
+                if self.roles.drives(domain)
             ]
-        if _is_about_releases(key):
+        if _is_release_key(key):
             return self._all_active()
         return ()
 
     def _with_silent_children(
-        self, own: OwnNodes, rollout: Rollout, around: Surroundings, snapshot: Snapshot
-    ) -> OwnNodes:
-        """Adds the nodes of children that have not reported as deferred, so that no node is missing from the counts."""
-        if not around.silent:
-            return own
+        self,
+        local_nodes: LocalNodeSummary,
+        rollout: Rollout,
+        tree_view: RolloutTreeView,
+        snapshot: Snapshot,
+    ) -> LocalNodeSummary:
+        """Counts the nodes of child domains that have not reported yet as deferred, so that the totals include all
+        nodes.
+        """
+        if not tree_view.silent:
+            return local_nodes
         domains = {
-            each for child in around.silent for each in self._state.authority.subtree_of(child)
+            domain
+            for child in tree_view.silent
+            for domain in self._state.authority.subtree_of(child)
         }
         rows = np.flatnonzero(snapshot.columns.in_domains(domains))
         waves = RolloutNodes(self._state, rollout).classify(snapshot, rows).waves
         deferred = [Counts(deferred=count) for count in np.bincount(waves).tolist()]
-        return own._replace(waves=added_up([own.waves, deferred]))
+        return local_nodes._replace(waves=sum_by_wave([local_nodes.waves, deferred]))
 
 
 def affects_assignments(key: Key) -> bool:
     """Returns whether a key belongs to a policy, job, release or domain setting that steps depend on."""
-    return key.aspect in _DOMAIN_ASPECTS or _is_about_releases(key) or source_of(key) is not None
+    return (
+        key.aspect in _DOMAIN_ASPECTS or _is_release_key(key) or owner_run_for_key(key) is not None
+    )
 
 
-def _is_about_releases(key: Key) -> bool:
+def _is_release_key(key: Key) -> bool:
     return (
         key.subject.startswith(("artifacts/", "releases/")) or key.aspect == aspects.SUPPLY_POLICY
     )
@@ -370,21 +427,23 @@ def _describe_failure(state: FederationState, run: Run, node: str) -> str:
     return ": ".join(filter(None, (f"{node} failed", step.reason)))
 
 
-def _expire(rollout: Rollout, before: RolloutRun, holder: str) -> Decision:
-    """Ends a job at its deadline, keeping its last counts. The promotion makes its successful steps inert."""
+def _expire_job(rollout: Rollout, before: RolloutRun, holder: str) -> RolloutDecision:
+    """Ends a job at its deadline and keeps its last counts. Marking it stable stops the tracking of
+    successful steps.
+    """
     record = RolloutRun()
     record.CopyFrom(before)
     record.MergeFrom(
         RolloutRun(holder=before.holder or holder, revision=rollout.revision, target=rollout.target)
     )
-    record.state, record.reason = state_in(Situation(rollout, is_expired=True))
+    record.state, record.reason = derive_state(RolloutConditions(rollout, is_expired=True))
     record.is_stalled = False
     record.ClearField("state_time")
-    return Decision(rollout, NextRun(record, promotes=True))
+    return RolloutDecision(rollout, NextRun(record, promotes=True))
 
 
-def _wakes_on(rollout: Rollout, selection: Selection) -> NodeChange:
-    """Returns which row changes matter to an unfinished run. One that only waits for offline nodes needs none."""
+def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
+    """Returns the kinds of node change that should trigger re-evaluation of an unfinished run."""
     is_behind, wakes_on = selection.flag("is_behind"), NodeChange.NOTHING
     if (
         rollout.job
@@ -400,7 +459,7 @@ def _wakes_on(rollout: Rollout, selection: Selection) -> NodeChange:
 
 @lru_cache(256)
 def policies_behind(standings: bytes) -> list[tuple[str, str]]:
-    """Returns the domain and subject of each policy whose target a node does not hold."""
+    """Returns the domain and subject of each policy whose target revision is not yet assigned to a node."""
     policies = sorted(Standings.FromString(standings).policies.items())
     names = (name.split("/", 2) for name, standing in policies if not standing.holds_target)
     return [(owner, subject) for _, owner, subject in names]

@@ -1,11 +1,11 @@
-"""The gauges of rollouts."""
+"""Rollout metrics."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.features.rollouts.counts import NODE_STATES, total
-from controller.features.rollouts.rollout import record_of
+from controller.features.rollouts.counts import NODE_STATES, count_nodes
+from controller.features.rollouts.rollout import read_run_record
 from controller.fleet.facts import exists
 from controller.fleet.rollouts.runs import runs_in
 from controller.telemetry import catalogue
@@ -13,7 +13,7 @@ from controller.telemetry.catalogue import GaugeValue
 from federation.state.state import FederationState
 from souverix.v1 import rollout_pb2
 
-_OPEN = (
+_UNFINISHED_STATES = (
     rollout_pb2.ROLLOUT_STATE_WAITING,
     rollout_pb2.ROLLOUT_STATE_RUNNING,
     rollout_pb2.ROLLOUT_STATE_PAUSED,
@@ -22,13 +22,13 @@ _OPEN = (
 
 
 def rollout_gauges(state: FederationState) -> Iterator[GaugeValue]:
-    """Yields the nodes by state of each unfinished rollout that a domain of this controller owns."""
+    """Yields the node counts, by state, of each unfinished rollout owned by one of this controller's domains."""
     tree = state.authority
     for domain in tree.records:
         for run in runs_in(state, domain) if tree.is_decided_by(state.controller, domain) else ():
             if not run.is_owner or (run.is_job and not exists(state, domain, run.subject)):
                 continue
-            if (record := record_of(state, run, domain)).state in _OPEN:
+            if (record := read_run_record(state, run, domain)).state in _UNFINISHED_STATES:
                 label = f"{domain}/{run.subject if run.is_job else run.id}"
                 for field in NODE_STATES:
-                    yield catalogue.ROLLOUT_NODES, total(record.waves, field), label, field
+                    yield catalogue.ROLLOUT_NODES, count_nodes(record.waves, field), label, field

@@ -28,12 +28,12 @@ from souverix.v1 import job_pb2
 
 
 class JobMethods(ResourceMethods[job_pb2.Job]):
-    """The jobs of one replica."""
+    """Implements JobService on one replica."""
 
     kind = ResourceKind(job_pb2.Job, "jobs", JOB)
 
     def check(self, spec: job_pb2.JobSpec) -> None:
-        """Validates a job. Raises `InvalidWrite`, which names the field."""
+        """Validates a job spec. Raises `InvalidWrite` with the path of the invalid field."""
         check_size(spec, "spec")
         if not spec.HasField("action"):
             raise InvalidField("spec.action", "is required")

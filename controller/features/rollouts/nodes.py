@@ -1,7 +1,7 @@
-"""Classifies the nodes of one domain for one rollout: their waves, their states and their next steps.
+"""Determines the wave, state and next step of each node in one domain, for one rollout.
 
-A large domain is counted twice a second, so this module reads only the columns of the read model. Nodes with the same
-standings and steps form a class, which is evaluated once.
+A large domain is re-evaluated twice a second, so this module reads only the read model's columns. Nodes with the same
+policy status and steps form a class, which is evaluated once.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
-from controller.features.rollouts.rollout import Rollout, record_of, restrictions_of
+from controller.features.rollouts.rollout import Rollout, read_run_record, step_restrictions
 from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, is_reachable
 from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, in_progress, step_of
@@ -35,34 +35,34 @@ from souverix.internal.v1.assignment_pb2 import Standing, Standings
 from souverix.internal.v1.facts_pb2 import CanaryCandidate
 from souverix.v1 import node_pb2
 
-#: The maximum number of steps of each kind, with and without a new slot, that one decision starts.
+#: The maximum number of steps that one decision starts. It applies separately to steps with and without a new slot.
 MAX_STARTS: Final = 128
 
 #: How often a strategy's condition is evaluated while nodes wait, because a filter can depend on the time.
 CONDITION_RECHECK_MS: Final = 30_000
 
-#: Special values of `NodeClass.wave`: the wave follows from the node's ID alone, or from the waves' filters too.
+#: Sentinels for `NodeClass.wave`: compute the wave from the node ID alone, or from the ID and the wave filters.
 _BY_ID, _BY_FILTERS = -1, -2
 
-#: How a step is counted. A step in an unknown state counts as silent.
-_STEP_STATES: Final = {int(each): each.name.lower() for each in State} | {
+#: The `NODE_STATES` entry that each step state is counted under.
+_STEP_STATES: Final = {int(state): state.name.lower() for state in State} | {
     int(State.DRIFTED): "failed",
     **dict.fromkeys(NO_VERDICT, "unchanged"),
 }
 
 
 class NodeClass(NamedTuple):
-    """What a rollout knows about a group of equal nodes."""
+    """The rollout status shared by a group of equivalent nodes."""
 
-    #: One of `NODE_STATES`, or an empty string if the rollout does not concern the node.
+    #: One of `NODE_STATES`, or an empty string if the node is not part of the rollout.
     state: str = ""
     #: The wave in which the node started. It stays there, even if the filters no longer match.
     wave: int = _BY_FILTERS
     has_slot: bool = False
-    #: Whether the node has yet to get the target, and whether the target would change it.
+    #: Whether the target revision is not yet assigned to the node, and whether assigning it would change the node.
     is_behind: bool = False
     changes: bool = False
-    #: Whether the three rules allow a step now, and to which revision.
+    #: Whether `choose_revision` allows a step now, and the revision that it chose.
     may_step: bool = False
     revision: str = ""
     #: Whether the next step changes the node, and so needs a slot and a connection.
@@ -73,7 +73,7 @@ class NodeClass(NamedTuple):
     is_busy: bool = False
 
 
-class Start(NamedTuple):
+class StepStart(NamedTuple):
     """A step to start."""
 
     node: str
@@ -82,11 +82,11 @@ class Start(NamedTuple):
 
     @property
     def needs_slot(self) -> bool:
-        """Whether the step takes a new slot."""
+        """Whether the step needs a new budget slot."""
         return self.kind.needs_update and not self.kind.has_slot
 
 
-class OwnNodes(NamedTuple):
+class LocalNodeSummary(NamedTuple):
     """A summary of a domain's own nodes."""
 
     waves: Sequence[Counts]
@@ -108,8 +108,8 @@ class OwnNodes(NamedTuple):
         return zlib.crc32(" ".join(self.failed).encode())
 
 
-class Selection(NamedTuple):
-    """The nodes that a rollout concerns. Each array has one entry per node."""
+class RolloutSelection(NamedTuple):
+    """The nodes that are part of a rollout. Each array has one entry per node."""
 
     snapshot: Snapshot
     rows: Rows
@@ -121,13 +121,13 @@ class Selection(NamedTuple):
     classes: Sequence[NodeClass]
 
     def flag(self, name: str) -> Mask:
-        """Returns a boolean field of each node's class."""
-        return np.array([getattr(each, name) for each in self.classes], np.bool_)[
+        """Returns the value of the boolean `NodeClass` field `name` for every node."""
+        return np.array([getattr(node_class, name) for node_class in self.classes], np.bool_)[
             self.class_indexes
         ]
 
     def in_state(self, *states: str) -> Mask:
-        """Returns which nodes are in one of some states."""
+        """Returns a mask of the nodes that are in any of the given states."""
         return _state_mask(states)[self.states]
 
     def node(self, index: int) -> str:
@@ -142,19 +142,20 @@ class Selection(NamedTuple):
             Counts(**dict(zip(NODE_STATES, row, strict=True)))
             for row in cells.reshape(-1, width).tolist()
         ]
-        for each in counts:
-            each.succeeded_domains = int(each.succeeded > 0)
+        for wave in counts:
+            wave.succeeded_domains = int(wave.succeeded > 0)
         return counts
 
-    def summary(self, wave_count: int) -> OwnNodes:
-        """Returns what the domain reports about these nodes."""
+    def summary(self, wave_count: int) -> LocalNodeSummary:
+        """Summarizes these nodes for the domain's run record."""
         if not len(self.rows):
-            return OwnNodes([Counts() for _ in range(wave_count)])
+            return LocalNodeSummary([Counts() for _ in range(wave_count)])
         is_candidate = (self.in_state("ready") & self.flag("changes")) | self.in_state(*IN_PROGRESS)
         candidates = (
-            CanaryCandidate(node=e.node, wave=e.wave) for e in self._first(is_candidate, 1)
+            CanaryCandidate(node=start.node, wave=start.wave)
+            for start in self._first(is_candidate, 1)
         )
-        return OwnNodes(
+        return LocalNodeSummary(
             self.counts(wave_count),
             used=int(self.flag("has_slot").sum()),
             demand=int((self.startable() & self._needs_slot()).sum()),
@@ -164,15 +165,16 @@ class Selection(NamedTuple):
         )
 
     def startable(self) -> Mask:
-        """Returns which nodes can take a step now, given a slot if they need one."""
+        """Returns a mask of the nodes that can start a step now, assuming that enough slots are free."""
         return self.in_state("ready") & self.flag("may_step")
 
-    def starts(self, slots: int, *, is_covered: bool) -> list[Start]:
-        """Returns the next steps: first those that need no new slot, and then up to `slots` others.
+    def starts(self, slots: int, *, is_covered: bool) -> list[StepStart]:
+        """Returns the steps to start: first the steps that need no new slot, then up to `slots` steps that do.
 
-        Unless the domain's budget `is_covered`, only repairs and rollbacks may reuse the slot of an earlier step.
+        If `is_covered` is false, the domain is over budget, and only repairs and rollbacks may reuse an earlier step's
+        slot.
         """
-        if not any(each.may_step for each in self.classes):
+        if not any(node_class.may_step for node_class in self.classes):
             return []
         startable, needs_slot = self.startable(), self._needs_slot()
         if not is_covered:
@@ -182,8 +184,11 @@ class Selection(NamedTuple):
             *self._first(startable & needs_slot, min(slots, MAX_STARTS)),
         ]
 
-    def starts_without_budget(self, *, may_pin: bool) -> list[Start]:
-        """Returns the rollbacks of nodes that hold a slot and, with `may_pin`, the steps that update no node."""
+    def starts_without_budget(self, *, may_pin: bool) -> list[StepStart]:
+        """Returns the steps that need no budget.
+
+        These are rollbacks of nodes that already have a slot and, if `may_pin` is true, steps that only change a pin.
+        """
         is_free = self.flag("is_rollback") & self.flag("has_slot")
         if may_pin:
             is_free |= ~self.flag("needs_update")
@@ -192,11 +197,11 @@ class Selection(NamedTuple):
     def _needs_slot(self) -> Mask:
         return self.flag("needs_update") & ~self.flag("has_slot")
 
-    def _first(self, mask: Mask, limit: int) -> list[Start]:
+    def _first(self, mask: Mask, limit: int) -> list[StepStart]:
         indexes = np.flatnonzero(mask)
         indexes = indexes[np.argsort(self.waves[indexes], kind="stable")][:limit]
         return [
-            Start(self.node(i), int(self.waves[i]), self.classes[self.class_indexes[i]])
+            StepStart(self.node(i), int(self.waves[i]), self.classes[self.class_indexes[i]])
             for i in indexes.tolist()
         ]
 
@@ -220,55 +225,68 @@ class RolloutNodes:
 
     def select(
         self, snapshot: Snapshot, rows: Rows | None = None, *, obeys_windows: bool = True
-    ) -> Selection:
-        """Returns the rollout's nodes in the run's domain, or among its `rows`. Unavailable nodes are deferred."""
+    ) -> RolloutSelection:
+        """Classifies the nodes in `rows` (by default, the run's whole domain), and marks unavailable nodes as
+        deferred.
+        """
         if rows is None:
             rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
         selection = self.classify(snapshot, rows)
-        if all(each.state != "ready" for each in selection.classes):
+        if all(node_class.state != "ready" for node_class in selection.classes):
             return selection
         is_ready, is_rollback = selection.in_state("ready"), selection.flag("is_rollback")
         # A node that holds a slot rolls back immediately, despite any freeze or window.
         is_ready &= ~(is_rollback & selection.flag("has_slot"))
         for rolls_back in (False, True):
             if len(group := np.flatnonzero(is_ready & (is_rollback == rolls_back))):
-                able = self._can_step(
+                can_step = self._can_step(
                     selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows
                 )
-                selection.states[group[~able]] = NODE_STATES.index("deferred")
+                selection.states[group[~can_step]] = NODE_STATES.index("deferred")
         return selection
 
-    def classify(self, snapshot: Snapshot, rows: Rows) -> Selection:
-        """Returns the rollout's nodes among `rows`, without checking whether the ready ones are available."""
+    def classify(self, snapshot: Snapshot, rows: Rows) -> RolloutSelection:
+        """Classifies the nodes in `rows`, without checking whether they are available for an update."""
         if not len(rows):
-            return Selection(snapshot, rows, rows, rows, rows, [])
+            return RolloutSelection(snapshot, rows, rows, rows, rows, [])
         rollout = self.rollout
         rows = rows[~snapshot.in_stages((LifecycleStage.RETIRED,), rows)]
-        lead = record_of(self._facts, rollout.run, rollout.run.owner)
-        if not rollout.is_counted_in(lead):
-            lead.Clear()
+        owner_record = read_run_record(self._facts, rollout.run, rollout.run.owner)
+        if not rollout.is_counted_in(owner_record):
+            owner_record.Clear()
         canaries = [
-            row for node in lead.canaries if (row := snapshot.columns.ids.row_of(node)) is not None
+            row
+            for node in owner_record.canaries
+            if (row := snapshot.columns.ids.row_of(node)) is not None
         ]
         is_canary = is_one_of(rows, canaries)
         waves = np.where(is_canary, 0, self._waves.of(snapshot, rows))
-        is_open = (waves < max(1, lead.released_waves)) | rollout.skips_waves | rollout.is_stable
+        is_open = (
+            (waves < max(1, owner_record.released_waves)) | rollout.skips_waves | rollout.is_stable
+        )
         classes, indexes = self._classes_of(
-            snapshot, rows, is_open, changes_nothing=lead.changes_nothing
+            snapshot, rows, is_open, changes_nothing=owner_record.changes_nothing
         )
 
-        started_in = np.array([each.wave for each in classes], np.int64)[indexes]
-        if (by_id := (started_in == _BY_ID) & ~is_canary).any():
+        start_waves = np.array([node_class.wave for node_class in classes], np.int64)[indexes]
+        if (by_id := (start_waves == _BY_ID) & ~is_canary).any():
             waves[by_id] = self._waves.of(snapshot, rows, uses_filters=False)[by_id]
-        waves = np.where(started_in < 0, waves, np.minimum(started_in, self.wave_count - 1))
+        waves = np.where(start_waves < 0, waves, np.minimum(start_waves, self.wave_count - 1))
         states = np.array(
             [NODE_STATES.index(e.state) if e.state else -1 for e in classes], np.int64
         )[indexes]
-        kept = states >= 0
-        return Selection(snapshot, rows[kept], waves[kept], states[kept], indexes[kept], classes)
+        is_included = states >= 0
+        return RolloutSelection(
+            snapshot,
+            rows[is_included],
+            waves[is_included],
+            states[is_included],
+            indexes[is_included],
+            classes,
+        )
 
-    def deadline_ms(self, selection: Selection) -> int | None:
-        """Returns when a window, a freeze or the condition can next change which nodes are ready, or None."""
+    def deadline_ms(self, selection: RolloutSelection) -> int | None:
+        """Returns the next time that a window, freeze or strategy condition can change node readiness, or None."""
         snapshot, rows = selection.snapshot, selection.rows[selection.flag("is_behind")]
         if not len(rows):
             return None
@@ -277,8 +295,8 @@ class RolloutNodes:
             deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
         return min(filter(None, deadlines_ms), default=None)
 
-    def expects_nodes(self, selection: Selection) -> bool:
-        """Returns whether a deferred node will become ready without a user's help."""
+    def expects_nodes(self, selection: RolloutSelection) -> bool:
+        """Returns whether a deferred node is expected to become ready without user action."""
         if selection.flag("is_busy").any():
             return True
         snapshot, rows = selection.snapshot, selection.rows[selection.in_state("deferred")]
@@ -295,10 +313,10 @@ class RolloutNodes:
         ]
 
     def _can_step(
-        self, selection: Selection, group: Rows, *, is_rollback: bool, obeys_windows: bool
+        self, selection: RolloutSelection, group: Rows, *, is_rollback: bool, obeys_windows: bool
     ) -> Mask:
         snapshot, rows = selection.snapshot, selection.rows[group]
-        levels, is_emergency = restrictions_of(self._facts, self.rollout, is_rollback=is_rollback)
+        levels, is_emergency = step_restrictions(self._facts, self.rollout, is_rollback=is_rollback)
         can_update = is_reachable(snapshot, rows)
         can_update &= is_permitted(
             snapshot, rows, levels, is_emergency=is_emergency, obeys_windows=obeys_windows
@@ -321,111 +339,116 @@ class RolloutNodes:
             inputs = snapshot.column("standings", rows)
         steps = snapshot.column("steps", rows)
         packed = inputs.astype(np.int64) << 32 | steps.astype(np.int64) << 1 | is_open
-        keys, firsts, indexes = np.unique(packed, return_index=True, return_inverse=True)
+        keys, first_indexes, indexes = np.unique(packed, return_index=True, return_inverse=True)
 
         def evaluate(first: int) -> NodeClass:
             outline = Assignment.FromString(values["steps"].values[steps[first]])
             if rollout.history is None:
-                return _job_class(
+                return _classify_for_job(
                     rollout, outline, is_selected=bool(inputs[first]), is_open=bool(is_open[first])
                 )
-            standing = standing_in(values["standings"].values[inputs[first]], rollout.run.name)
-            # The standing is based on the last report, which an update in progress is about to invalidate.
-            may_change = standing is None or standing.changes or in_progress(outline) is not None
+            policy_status = parse_policy_status(
+                values["standings"].values[inputs[first]], rollout.run.name
+            )
+            # The policy status is based on the last report, which an update in progress is about to invalidate.
+            may_change = (
+                policy_status is None or policy_status.changes or in_progress(outline) is not None
+            )
             is_harmless = changes_nothing and not may_change
-            return _policy_class(
+            return _classify_for_policy(
                 self._facts,
                 rollout.history,
-                standing,
+                policy_status,
                 outline,
                 is_open=bool(is_open[first]) or is_harmless,
             )
 
         self._classes = {
             (key, changes_nothing): self._classes.get((key, changes_nothing)) or evaluate(first)
-            for key, first in zip(keys.tolist(), firsts.tolist(), strict=True)
+            for key, first in zip(keys.tolist(), first_indexes.tolist(), strict=True)
         }
         return list(self._classes.values()), indexes
 
 
 @cache
 def _state_mask(states: tuple[str, ...]) -> Mask:
-    return np.array([each in states for each in NODE_STATES])
+    return np.array([state in states for state in NODE_STATES])
 
 
-def standing_in(standings: bytes, policy: str) -> Standing | None:
-    """Returns a policy's entry in a value of the column "standings", or None if it does not concern the node."""
+def parse_policy_status(standings: bytes, policy: str) -> Standing | None:
+    """Extracts one policy's status from a node's serialized `Standings`. Returns None if the policy does not apply."""
     return Standings.FromString(standings).policies.get(policy)
 
 
-def _policy_class(
+def _classify_for_policy(
     facts: Facts,
     history: PolicyHistory,
-    standing: Standing | None,
+    policy_status: Standing | None,
     outline: Assignment,
     *,
     is_open: bool,
 ) -> NodeClass:
     step, target = step_of(outline, history.name) or Step(), id_of(history.target)
     has_slot = step.state in UNAVAILABLE
-    if standing is not None and standing.target != target:
+    if policy_status is not None and policy_status.target != target:
         # The row is stale, or the node's domain has not approved this target.
         return NodeClass("deferred", has_slot=has_slot, is_behind=True, changes=True)
-    if standing is None or standing.holds_target:
-        return _holding_class(standing, step, target)
+    if policy_status is None or policy_status.holds_target:
+        return _classify_at_target(policy_status, step, target)
     is_broken = step.state in BROKEN
-    pinned = revision_of(facts, history, standing.pinned) if standing.pinned else None
+    pinned = revision_of(facts, history, policy_status.pinned) if policy_status.pinned else None
     is_aborted = pinned is not None and pinned.is_aborted
     revision = choose(
         history,
-        standing.pinned,
+        policy_status.pinned,
         is_pin_aborted=is_aborted,
         is_wave_open=is_open,
         needs_repair=is_broken,
     )
     is_rollback = is_aborted and revision == id_of(history.stable)
     is_busy = in_progress(outline) not in (None, step)
-    is_held = is_busy or (standing.blocker and (revision == target or not is_rollback))
+    is_blocked = is_busy or (policy_status.blocker and (revision == target or not is_rollback))
     return NodeClass(
-        "deferred" if is_held else "ready",
+        "deferred" if is_blocked else "ready",
         has_slot=has_slot,
         is_behind=True,
-        changes=standing.changes,
-        may_step=revision != standing.pinned,
+        changes=policy_status.changes,
+        may_step=revision != policy_status.pinned,
         revision=revision,
-        needs_update=has_slot or (standing.stable_changes if is_rollback else standing.changes),
+        needs_update=has_slot
+        or (policy_status.stable_changes if is_rollback else policy_status.changes),
         is_rollback=is_rollback,
         is_broken=is_broken,
         is_busy=is_busy,
     )
 
 
-def _holding_class(standing: Standing | None, step: Step, target: str) -> NodeClass:
+def _classify_at_target(policy_status: Standing | None, step: Step, target: str) -> NodeClass:
     """Classifies a node that needs no further step. Only a step to the target counts as a success or a failure."""
     has_slot = step.state in UNAVAILABLE
     if step.state and step.revision == target and step.state not in NO_VERDICT:
-        return _started_class(step)
+        return _classify_by_step(step)
     if step.state in step_states.IN_PROGRESS:
-        return _started_class(step)
-    if has_slot or (standing is not None and standing.has_failed):
+        return _classify_by_step(step)
+    if has_slot or (policy_status is not None and policy_status.has_failed):
         return NodeClass("deferred", has_slot=has_slot)
-    if standing is None:
+    if policy_status is None:
         return NodeClass()
-    if standing.guarded:
+    if policy_status.guarded:
         return NodeClass("blocked")
-    return NodeClass("overridden" if standing.overridden_by else "unchanged")
+    return NodeClass("overridden" if policy_status.overridden_by else "unchanged")
 
 
-def _job_class(
+def _classify_for_job(
     rollout: Rollout, outline: Assignment, *, is_selected: bool, is_open: bool
 ) -> NodeClass:
     step = step_of(outline, rollout.run.name) or Step()
-    # A deleted job with the same name has another deadline.
+    # Compare deadlines to distinguish this job from a deleted job with the same name.
     has_started = (
         rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
     )
     if has_started and not (step.revision != rollout.target and step.state in UNSUCCESSFUL):
-        return _started_class(step)
+        return _classify_by_step(step)
     if not (is_selected or has_started):
         return NodeClass()
     has_slot = step.state in UNAVAILABLE
@@ -442,6 +465,6 @@ def _job_class(
     )
 
 
-def _started_class(step: Step) -> NodeClass:
+def _classify_by_step(step: Step) -> NodeClass:
     wave = _BY_ID if step.is_wave_by_id else step.wave
     return NodeClass(_STEP_STATES[step.state], wave, step.state in UNAVAILABLE)

@@ -8,8 +8,8 @@ import numpy as np
 
 from controller.features.rollouts.engine import policies_behind
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import record_of, rollout_of
-from controller.features.rollouts.status import run_named
+from controller.features.rollouts.rollout import read_rollout, read_run_record
+from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.rollouts.runs import Run
 from controller.readmodel.columns import Column, NodeColumns
@@ -28,7 +28,14 @@ _ENDED = (
 def pending_rollouts(
     state: FederationState, columns: NodeColumns, rows: Rows, now_ms: int
 ) -> Column:
-    """Returns for each row the number of targets that the node does not hold, plus the jobs that it has not started."""
+    """Returns the number of policy and job rollouts that have not yet started on each node.
+
+    Args:
+        state: The committed state.
+        columns: The node read model.
+        rows: The rows of the nodes to evaluate. The result has the same order.
+        now_ms: The time at which filters are evaluated, in milliseconds since the epoch.
+    """
     codes, indexes = np.unique(columns.column("standings", rows), return_inverse=True)
     standings = columns.values["standings"].values
     counts: Column = np.array([len(policies_behind(standings[code])) for code in codes], np.int32)[
@@ -41,13 +48,13 @@ def pending_rollouts(
             for subject in state.subjects_of(owner, "jobs"):
                 jobs[Run(owner, owner, subject)].add(domain)
     for run, domains in jobs.items():
-        if record_of(state, run, run.owner).state in _ENDED or not (
-            rollout := rollout_of(state, run)
+        if read_run_record(state, run, run.owner).state in _ENDED or not (
+            rollout := read_rollout(state, run)
         ):
             continue
         try:
             nodes = RolloutNodes(state, rollout)
-        except InvalidWrite:  # A newer release wrote the filter.
+        except InvalidWrite:  # The filter was written by a newer version of Souverix.
             continue
         selection = nodes.classify(
             Snapshot(columns, now_ms, {}), rows[columns.in_domains(domains, rows)]
@@ -59,29 +66,39 @@ def pending_rollouts(
 def explain_wait(
     state: FederationState, columns: NodeColumns, row: int, now_ms: int, delay: drift_pb2.DriftDelay
 ) -> None:
-    """Adds what a node is waiting for to a delay with the general reason ROLLOUT, if that is known."""
+    """Adds the specific reason why a node is waiting for a rollout to a drift delay, if the reason is known.
+
+    Args:
+        state: The committed state.
+        columns: The node read model.
+        row: The node's row in `columns`.
+        now_ms: The current time, in milliseconds since the epoch.
+        delay: A delay with the generic reason ROLLOUT. It is modified in place.
+    """
     snapshot, rows = Snapshot(columns, now_ms, {}), np.array([row])
     domain = columns.values["domain"].values[columns.column("domain")[row]]
-    if (rollout := rollout_of(state, run_named(delay.policy)._replace(domain=domain))) is None:
+    if (
+        rollout := read_rollout(state, parse_run_name(delay.policy)._replace(domain=domain))
+    ) is None:
         return
     try:
         selection = RolloutNodes(state, rollout).select(snapshot, rows)
-    except InvalidWrite:  # A newer release wrote a filter.
+    except InvalidWrite:  # The filter was written by a newer version of Souverix.
         return
-    (kind,) = selection.classes or (None,)
-    if kind is None or not kind.is_behind:
+    (node_class,) = selection.classes or (None,)
+    if node_class is None or not node_class.is_behind:
         return
-    if kind.needs_update and not is_reachable(snapshot, rows)[0]:
+    if node_class.needs_update and not is_reachable(snapshot, rows)[0]:
         delay.reason = drift_pb2.DELAY_REASON_CONNECTION
         delay.message += ": the node is not connected, has not reported, or is not in service"
-    elif not kind.may_step:
+    elif not node_class.may_step:
         delay.reason = drift_pb2.DELAY_REASON_WAVE
-        delay.message += f": wave {selection.waves[0] + 1} is not open"
-    elif kind.is_busy:
+        delay.message += f": wave {selection.waves[0] + 1} has not started"
+    elif node_class.is_busy:
         delay.message += ": another policy or job is updating the node"
     elif not selection.startable()[0]:
         if rollout.strategy.condition:
             delay.message += ": the node does not match the strategy's condition"
-    elif kind.needs_update and not kind.has_slot:
+    elif node_class.needs_update and not node_class.has_slot:
         delay.reason = drift_pb2.DELAY_REASON_SLOT
         delay.message += ": the node is waiting for a slot in the budget"

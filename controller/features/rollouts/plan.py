@@ -1,4 +1,4 @@
-"""Plans the rollout of a staged policy or a job: its waves, its duration, and what would stop it."""
+"""Plans the rollout of a staged policy or a job: its waves, estimated duration and blockers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.verdict import name_of, why_not_next
+from controller.features.rollouts.verdict import wave_display_name, why_wave_unfinished
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
 from controller.fleet.desired.change_rules import inherited_constraints, inherited_freezes
 from controller.fleet.rollouts.strategy import budget_of, limits_of
@@ -46,8 +46,8 @@ def plan_rollout(
     domains = snapshot.column("domain", rows)
     order = np.argsort(domains, kind="stable")
     by_domain = {
-        snapshot.columns.values["domain"].values[domains[each[0]]]: each
-        for each in np.split(order, np.flatnonzero(np.diff(domains[order])) + 1)
+        snapshot.columns.values["domain"].values[domains[indexes[0]]]: indexes
+        for indexes in np.split(order, np.flatnonzero(np.diff(domains[order])) + 1)
     }
     for domain in state.authority.subtree_of(owner):
         if (members := by_domain.get(domain)) is None:
@@ -67,7 +67,7 @@ def plan_rollout(
     if not is_ready.any():
         blockers.append("no node can be updated now, so the rollout would wait for a canary")
     elif not is_ready[waves == 0].any():
-        waves[is_ready.argmax()] = 0  # The rollout adds a canary by name.
+        waves[is_ready.argmax()] = 0  # The rollout would pick a canary from a later wave.
 
     node_times_s = snapshot.column("usual_update_s", rows) + limits_of(strategy).soak_ms / 1000
     duration_s = 0.0
@@ -78,11 +78,11 @@ def plan_rollout(
         if count:
             duration_s += float(node_times_s[in_wave].sum()) / min(budget_of(strategy), count)
         if wave:
-            at_best = RolloutWaveCounts(
+            best_case = RolloutWaveCounts(
                 succeeded=count, succeeded_domains=len(np.unique(domains[in_wave]))
             )
-            if missing := why_not_next(wave, at_best):
-                blockers.append(f"{name_of(wave, index)} would stop with {missing}")
+            if shortfall := why_wave_unfinished(wave, best_case):
+                blockers.append(f"{wave_display_name(wave, index)} would stall with {shortfall}")
     plan.estimated_duration.FromSeconds(round(duration_s))
     return plan, blockers
 
@@ -93,25 +93,28 @@ def filter_warnings(
     """Yields a warning if a rollout's filters read values that a subdomain does not share with `owner`."""
     filters = (node_filter, strategy.condition, *(wave.node_filter for wave in strategy.waves))
     domains = state.authority.subtree_of(owner) if any(map(reads_inventory, filters)) else []
-    if private := {restricting_domain(state, OBSERVATIONS, each, owner) for each in domains} - {""}:
+    if restricted_domains := {
+        restricting_domain(state, OBSERVATIONS, domain, owner) for domain in domains
+    } - {""}:
         yield (
-            f"a filter on firmware, reported_model or reported_serial matches no node in {listed(sorted(private))}, "
-            "where a data policy keeps these values; create the policy or job there"
+            "filters on firmware, reported_model or reported_serial match no nodes in "
+            f"{format_name_list(sorted(restricted_domains))}, because a data policy restricts these values; create the "
+            "policy or job in that domain instead"
         )
 
 
 def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
-    """Yields why a replica may not know the present state of all nodes in the subtree of `owner`."""
+    """Yields warnings if this replica's view of the nodes in the subtree of `owner` may be stale or incomplete."""
     freshness, tree = current_freshness(replica), replica.state.authority
     yield from freshness.why_unknown(tree.subtree_of(owner))
     if (outdated := replica.nodes.outdated()) is None or outdated:
-        yield "this controller is still reading some nodes"
+        yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):
-        yield f"only the nodes of {freshness.own_domain} and below are known here"
+        yield f"this controller knows only the nodes in {freshness.own_domain} and its subdomains"
 
 
-def listed(names: Iterable[str]) -> str:
-    """Joins the first distinct names, and counts the rest."""
+def format_name_list(names: Iterable[str]) -> str:
+    """Formats up to `MAX_LISTED` distinct names as a list, followed by "and N more" if necessary."""
     distinct = list(dict.fromkeys(names))
     more = f" and {len(distinct) - MAX_LISTED} more" if len(distinct) > MAX_LISTED else ""
     return ", ".join(distinct[:MAX_LISTED]) + more

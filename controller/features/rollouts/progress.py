@@ -1,8 +1,11 @@
-"""The owner's decisions: which waves are open, which node is the canary, and when a revision becomes stable.
+"""Advances a rollout in its owner domain: opens waves, picks canaries, and decides when a revision is stable.
 
-No later wave opens until a node that the revision changed has soaked. A revision that changes no node cannot produce
-this evidence. It becomes stable only when every node holds it, because until then another policy's step could uncover
-its untested values.
+Invariant: the second wave opens only after the revision has changed at least one node and that node has stayed healthy
+for the soak time. For example, if all nodes in the first wave are offline, a node from a later wave becomes the canary,
+and the remaining nodes wait for its result.
+
+A revision that changes no nodes cannot be tested this way. It becomes stable only when it is assigned to every node,
+because until then another policy's rollout could expose its untested values.
 """
 
 from __future__ import annotations
@@ -15,48 +18,55 @@ from controller.features.rollouts.counts import (
     IN_PROGRESS,
     NODE_STATES,
     UNFINISHED,
-    total,
+    count_nodes,
 )
 from controller.features.rollouts.rollout import Rollout
-from controller.features.rollouts.states import HELD, Situation, state_in
-from controller.features.rollouts.verdict import name_of, others_in, why_not_next
+from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
+from controller.features.rollouts.verdict import (
+    format_other_counts,
+    wave_display_name,
+    why_wave_unfinished,
+)
 from controller.fleet.rollouts.strategy import budget_of
 from souverix.formatting import counted
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
-#: How many named canaries a record keeps. Another node is named only when all of them are unavailable.
+#: The maximum number of canaries stored in a run record. A new canary is picked only if all others are unavailable.
 MAX_CANARIES: Final = 8
 
 
-def advance(run: RolloutRun, rollout: Rollout) -> bool:
-    """Opens the waves that may open, or sets the reason why not. Returns whether the target has become stable.
+def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
+    """Opens as many waves as possible, and returns whether the target revision has become stable.
 
-    `run` is the owner's record with up-to-date counts, and is modified in place.
+    `run` is the owner domain's record with up-to-date counts, and is modified in place. If the next wave cannot open,
+    `run.reason` explains why.
     """
     if run.awaited_domains:
         run.reason = f"no report yet from {counted(run.awaited_domains, 'domain')}"
         return False
-    if not has_evidence(run):
-        return _advance_without_evidence(run, rollout)
+    if not has_successful_canary(run):
+        return _advance_before_canary(run, rollout)
     waves = rollout.strategy.waves
     for index in range(run.released_waves - 1, len(waves)):
-        missing = why_not_next(waves[index], run.waves[index])
-        # A minimum that cannot be reached does not matter if no node is left to protect.
-        if missing and (run.has_changes or run.silent_domains or total(run.waves, *IN_PROGRESS)):
-            run.reason = f"{name_of(waves[index], index)}: {missing}"
-            run.is_stalled = not (run.expects_nodes or total(run.waves[: index + 1], *ACTIVE))
+        shortfall = why_wave_unfinished(waves[index], run.waves[index])
+        # Ignore a wave's unmet minimum if there are no more nodes to update.
+        if shortfall and (
+            run.has_changes or run.silent_domains or count_nodes(run.waves, *IN_PROGRESS)
+        ):
+            run.reason = f"{wave_display_name(waves[index], index)}: {shortfall}"
+            run.is_stalled = not (run.expects_nodes or count_nodes(run.waves[: index + 1], *ACTIVE))
             return False
         run.released_waves += 1
-    return not total(run.waves, *ACTIVE)
+    return not count_nodes(run.waves, *ACTIVE)
 
 
-def has_evidence(run: RolloutRun) -> bool:
-    """Returns whether a node that the target changed has soaked, and has not failed since."""
-    return total(run.waves, "succeeded") > 0
+def has_successful_canary(run: RolloutRun) -> bool:
+    """Returns whether any node was updated to the target revision, completed its soak time, and is still healthy."""
+    return count_nodes(run.waves, "succeeded") > 0
 
 
-def _advance_without_evidence(run: RolloutRun, rollout: Rollout) -> bool:
+def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
     waves, candidate = rollout.strategy.waves, run.candidate
     if candidate.node:
         if candidate.wave >= run.released_waves and candidate.node not in run.canaries:
@@ -64,13 +74,15 @@ def _advance_without_evidence(run: RolloutRun, rollout: Rollout) -> bool:
         if candidate.is_unreachable:
             run.reason = f"the canary {candidate.node} is in a disconnected domain"
         elif waves:
-            run.reason = f"{name_of(waves[0], 0)}: waiting for the first node to update and soak"
+            run.reason = (
+                f"{wave_display_name(waves[0], 0)}: waiting for the first node to update and soak"
+            )
         return False
-    if not (run.has_changes or run.silent_domains or total(run.waves, *FAILED)):
+    if not (run.has_changes or run.silent_domains or count_nodes(run.waves, *FAILED)):
         run.changes_nothing = True
-        if not total(run.waves, "deferred"):
-            return not total(run.waves, *UNFINISHED)
-    run.reason = f"no node is available as a canary{others_in(run.waves)}"
+        if not count_nodes(run.waves, "deferred"):
+            return not count_nodes(run.waves, *UNFINISHED)
+    run.reason = f"no node is available as a canary{format_other_counts(run.waves)}"
     if run.silent_domains:
         run.reason += f"; no report yet from {counted(run.silent_domains, 'domain')}"
     run.is_stalled = not run.expects_nodes
@@ -78,24 +90,35 @@ def _advance_without_evidence(run: RolloutRun, rollout: Rollout) -> bool:
 
 
 def is_complete(run: RolloutRun) -> bool:
-    """Returns whether every domain in a subtree has reported that the target is stable and that all nodes hold it."""
-    return run.is_stable and not total(run.waves, *UNFINISHED)
+    """Returns whether every domain in a subtree reports that the target revision is stable and assigned to
+    all nodes.
+    """
+    return run.is_stable and not count_nodes(run.waves, *UNFINISHED)
 
 
 def set_state(
     run: RolloutRun, rollout: Rollout, blocker: str = "", changed_release: str = ""
 ) -> None:
-    """Sets the state of the owner's record, and whether it needs a user. See `Surroundings` for the last parameters."""
-    run.state, reason = state_in(
-        Situation(rollout, is_complete(run) and not blocker, changed_release=changed_release)
+    """Sets a rollout's state and reason, and flags it as stalled if it needs user action.
+
+    Args:
+        run: The owner domain's run record, which is modified in place.
+        rollout: The rollout as the owner domain sees it.
+        blocker: Why some nodes are waiting for an approval or a missing release, if any are.
+        changed_release: Describes a release whose digest has changed since the revision was created, if any has.
+    """
+    run.state, reason = derive_state(
+        RolloutConditions(
+            rollout, is_complete(run) and not blocker, changed_release=changed_release
+        )
     )
-    if run.state in HELD:
+    if run.state in AWAITING_USER:
         run.reason = reason
         run.is_stalled = bool(reason) and run.state != rollout_pb2.ROLLOUT_STATE_ABORTED
-        if rollout.is_aborted and (starved := _why_starved(run, rollout)):
-            run.reason, run.is_stalled = f"the rollback cannot continue: {starved}", True
+        if rollout.is_aborted and (starvation_reason := _why_starved(run, rollout)):
+            run.reason, run.is_stalled = f"the rollback cannot continue: {starvation_reason}", True
     elif run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
-        if rollout.job and not total(run.waves, *NODE_STATES):
+        if rollout.job and not count_nodes(run.waves, *NODE_STATES):
             run.reason = "no node matched"
     elif reason := blocker or _why_starved(run, rollout):
         run.reason, run.is_stalled = reason, True
@@ -103,15 +126,18 @@ def set_state(
 
 def _why_starved(run: RolloutRun, rollout: Rollout) -> str:
     """Returns why nodes are waiting for slots that will not become free on their own, or an empty string."""
-    # While more slots are in use than the budget covers, descendants do not ask for any.
-    needs_slots = run.needed or (run.uncovered and total(run.waves, "ready"))
-    if not needs_slots or total(run.waves, *IN_PROGRESS):
+    # Descendants stop requesting slots while the budget is exceeded, so check for ready nodes as well.
+    needs_slots = run.needed or (run.uncovered and count_nodes(run.waves, "ready"))
+    if not needs_slots or count_nodes(run.waves, *IN_PROGRESS):
         return ""
     if run.withholding_domains:
         return (
-            f"a disconnected or replaced controller of {', '.join(run.withholding_domains)} holds the slots; raise "
-            "maxUnavailable, or resume the rollout if that controller was replaced"
+            "the disruption budget is reserved by a disconnected or replaced controller of "
+            f"{', '.join(run.withholding_domains)}; raise maxUnavailable, or resume the rollout if "
+            "that controller was replaced"
         )
-    if run.used >= budget_of(rollout.strategy) and total(run.waves, "stuck", "silent", "deferred"):
-        return "nodes that are down hold all slots; repair them, or raise maxUnavailable"
+    if run.used >= budget_of(rollout.strategy) and count_nodes(
+        run.waves, "stuck", "silent", "deferred"
+    ):
+        return "the disruption budget is used up by nodes that are down; repair them or raise maxUnavailable"
     return ""

@@ -1,6 +1,6 @@
-"""Runs the rollout engine on the leader, and follows the steps of its nodes.
+"""Runs the rollout engine on the leader, and tracks the progress of each node's steps.
 
-Each domain updates its own nodes, and needs no other controller as long as it has slots.
+Each domain updates its own nodes, and does not depend on other controllers as long as it has budget slots.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.engine import Decision, Engine, affects_assignments
-from controller.features.rollouts.rollout import record_of
+from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
+from controller.features.rollouts.rollout import read_run_record
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.following import follow, needs_following
@@ -40,27 +40,27 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED
 from souverix.v1 import audit_pb2, rollout_pb2
 
-#: The longest wait for a deadline, in case the wall clock is set meanwhile.
+#: The maximum time to sleep before rechecking a deadline, in case the wall clock is adjusted.
 MAX_WAIT_S: Final = 60.0
 
-#: Rows refreshed between two turns of the event loop.
-ROWS_AT_ONCE: Final = 8
+#: The number of rows to refresh before yielding to the event loop.
+REFRESH_BATCH_ROWS: Final = 8
 
-#: The queue key for finding the nodes to follow.
+#: The queue key that triggers a scan for nodes with active steps.
 _ALL_NODES: Final = "nodes"
 
-#: The queue key for a change of the links between controllers.
+#: The queue key that signals a change in controller connectivity.
 _LINKS: Final = "links"
 
 #: The aspects of a node that can advance its steps.
-_EVIDENCE: Final = (
+_PROGRESS_ASPECTS: Final = (
     aspects.ACTUAL_STATE,
     aspects.LINK_STATE,
     aspects.DELIVERY,
     aspects.DESIRED_STATE,
 )
 
-#: A node is followed again inside the commit only if one of these has changed while its write was waiting.
+#: If one of these aspects changes while a node's write is queued, its steps are re-evaluated inside the commit.
 _STEP_INPUTS: Final = (
     aspects.NODE_ASSIGNMENT,
     aspects.ACTUAL_STATE,
@@ -73,7 +73,7 @@ _STEP_INPUTS: Final = (
 
 
 class RolloutReconciler(Reconciler[Run | str]):
-    """Reconciles runs, and nodes ("nodes/{id}") with steps."""
+    """Reconciles rollout runs, and the nodes ("nodes/{id}") that have active steps."""
 
     pause_s = 0.5
     needs_recovery = True
@@ -82,7 +82,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         super().__init__(replica)
         self._engine = Engine(self.state, self.me, replica.nodes)
         self._unreachable: dict[str, list[str]] = {}
-        #: The nodes whose assignment a report can change, each with its domain and its outline.
+        #: The domain and assignment outline of each node whose steps can be advanced by a report.
         self._followed: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
         links.session_listeners.append(partial(self.queue.add, _LINKS))
@@ -119,11 +119,13 @@ class RolloutReconciler(Reconciler[Run | str]):
             ):
                 self.queue.add(subject)
         if self._followed:
-            nodes = (f"nodes/{key.subject.rpartition('/')[2]}" for key in applied.of(*_EVIDENCE))
+            nodes = (
+                f"nodes/{key.subject.rpartition('/')[2]}" for key in applied.of(*_PROGRESS_ASPECTS)
+            )
             self.queue.add_all(filter(self._followed.__contains__, nodes))
 
     def _has_completed(self, key: Key) -> bool:
-        """Returns whether a run record shows a completed rollout, whose updated nodes need no more following."""
+        """Returns whether a run record shows a completed rollout, whose updated nodes no longer need tracking."""
         record = key.read(self.state)
         return record is not None and bool(record.has_completed)
 
@@ -145,7 +147,7 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     async def _reconcile_run(self, run: Run) -> ReconcileResult:
         if self._engine.is_needed(run):
-            while not self._engine.refresh(ROWS_AT_ONCE):  # noqa: ASYNC110 this only lets other tasks run
+            while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
         origin = Origin(self.me, self.replica.incarnation)
         decision = self._engine.decide(run, origin, wall_clock_ms(), self._check_links(run.domain))
@@ -154,7 +156,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         return (
             partial(self._write, decision=decision)
             if decision.has_writes
-            else _wait_s(decision.deadline_ms)
+            else _requeue_delay_s(decision.deadline_ms)
         )
 
     def _review_links(self) -> None:
@@ -172,18 +174,18 @@ class RolloutReconciler(Reconciler[Run | str]):
             current_freshness(self.replica),
         )
         disconnected = filter(freshness.is_disconnected, children)
-        unreachable = [each for each in disconnected if not freshness.schedules(each)]
+        unreachable = [child for child in disconnected if not freshness.schedules(child)]
         if unreachable != self._unreachable.get(domain, []):
             self._unreachable[domain] = unreachable
             self.queue.add_all(self._engine.active_in(domain))
         return unreachable
 
-    def _write(self, proposal: Proposal, decision: Decision) -> PendingWrite | None:
+    def _write(self, proposal: Proposal, decision: RolloutDecision) -> PendingWrite | None:
         """Drafts a decision, with an audit entry if the rollout changes its state or opens a wave."""
         run = decision.rollout.run
-        before = record_of(proposal, run, run.domain)
-        rest = self._engine.write(proposal, decision)
-        after = record_of(proposal, run, run.domain)
+        before = read_run_record(proposal, run, run.domain)
+        remainder = self._engine.write(proposal, decision)
+        after = read_run_record(proposal, run, run.domain)
         if (after.state, after.released_waves) != (before.state, before.released_waves):
             record = audit_pb2.AuditRecord(
                 action="rollout.progressed",
@@ -195,12 +197,12 @@ class RolloutReconciler(Reconciler[Run | str]):
             )
             add_changes(record, changes_between("rollout_run", before, after))
             self.audit(proposal, run.domain, record)
-        return None if rest is None else partial(self._write, decision=rest)
+        return None if remainder is None else partial(self._write, decision=remainder)
 
     # Nodes.
 
     def _queue_nodes_with_steps(self) -> ReconcileResult:
-        """Queues the nodes that an earlier leader or master-of-record was following."""
+        """Queues the nodes that a previous leader or master-of-record was tracking."""
         if (outdated := self.replica.nodes.outdated()) is None:
             return self.pause_s
         self.queue.scan(partial(self._nodes_with_steps, outdated))
@@ -220,7 +222,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         yield from outdated
 
     def _review_followed(self) -> None:
-        """After a policy or job has changed, queues the nodes with open work, and forgets those that are now inert."""
+        """After a policy or job has changed, queues nodes with unfinished steps and stops tracking finished nodes."""
         groups = defaultdict(list)
         for subject, group in self._followed.items():
             groups[group].append(subject)
@@ -236,21 +238,21 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     def _reconcile_node(self, subject: str) -> ReconcileResult:
         self._followed.pop(subject, None)
-        node_at = find_node(self.state, subject)
-        if node_at is None or not self._engine.roles.follows(domain := node_at.home.domain):
+        node = find_node(self.state, subject)
+        if node is None or not self._engine.roles.follows(domain := node.home.domain):
             return None
-        assignments, was_just_heard = (
+        assignments, has_recent_heartbeat = (
             self._assignments_in(domain),
             partial(self._was_just_heard, subject),
         )
         record, is_changed, deadline_ms = follow(
-            self.state, domain, subject, wall_clock_ms(), was_just_heard, assignments
+            self.state, domain, subject, wall_clock_ms(), has_recent_heartbeat, assignments
         )
         outline = outline_of(record)
         if deadline_ms or is_changed or needs_following(outline, assignments):
             self._followed[subject] = domain, outline
         if not is_changed:
-            return _wait_s(deadline_ms)
+            return _requeue_delay_s(deadline_ms)
         keys = [Key(domain, subject, aspect) for aspect in _STEP_INPUTS]
         inputs = list(map(self.state.siblings, keys))
 
@@ -264,9 +266,9 @@ class RolloutReconciler(Reconciler[Run | str]):
             ):
                 save(proposal, domain, subject, deepcopy(record), self.principal)
             elif (current := find_node(proposal, subject)) and current.home.domain == domain:
-                again = follow(proposal, domain, subject, wall_clock_ms(), was_just_heard)
-                if again.is_changed:
-                    save(proposal, domain, subject, again.record, self.principal)
+                refreshed = follow(proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat)
+                if refreshed.is_changed:
+                    save(proposal, domain, subject, refreshed.record, self.principal)
 
         return write
 
@@ -285,7 +287,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         return now_s - measured.last_seen_s <= (1 + MIN_GRACE_INTERVALS) * interval_s
 
 
-def _wait_s(deadline_ms: int | None) -> float | None:
+def _requeue_delay_s(deadline_ms: int | None) -> float | None:
     return (
         None
         if deadline_ms is None

@@ -1,9 +1,9 @@
-"""Decides which controller drives the rollouts of a domain.
+"""Determines which controller drives the rollouts of a domain.
 
-Usually, the controller that serves a domain's nodes is also its master-of-record, and does everything. If they are two
-controllers, the master-of-record does everything while they are connected. Otherwise it cannot see the nodes, and the
-nodes' controller *stands in*: it follows the steps, applies `on_failure`, and takes the steps that need no new slot.
-It never writes the run record, so only a master-of-record spends slots.
+Usually, the controller that serves a domain's nodes is also its master-of-record. If they are different controllers,
+the master-of-record drives rollouts while the two are connected. During a partition it cannot see the nodes, so the
+serving controller *stands in*: it tracks running steps, applies `on_failure`, and starts steps that need no new budget
+slot. A stand-in never writes the run record, so only the master-of-record allocates slots.
 """
 
 from __future__ import annotations
@@ -14,24 +14,26 @@ from controller.fleet.twin.hops import hops_between, is_continuous_link
 from federation.state.state import FederationState
 
 
-class Roles:
-    """The roles of `controller` in all domains."""
+class RolloutRoles:
+    """The rollout responsibilities of `controller` in each domain."""
 
     def __init__(self, state: FederationState, controller: str) -> None:
         self._state, self._controller = state, controller
-        #: The domains whose master-of-record and whose nodes' controller are disconnected from each other.
+        #: The domains whose serving controller is disconnected from their master-of-record.
         self._split: set[str] = set()
 
     def update(self, is_disconnected: Callable[[str], bool]) -> bool:
-        """Updates the roles after a link or the authority has changed, and returns whether they differ.
+        """Recomputes the roles after a connectivity or authority change, and returns whether they changed.
 
-        `is_disconnected` returns whether the controller that serves a domain is out of reach.
+        `is_disconnected` returns whether the controller that serves a given domain is unreachable.
         """
         tree, before, self._split = self._state.authority, self._split, set()
         for domain, record in tree.records.items():
             if self._serves(domain) != (record.master_of_record == self._controller):
-                master = tree.domain_served_by(record.master_of_record)
-                if (other := master if self._serves(domain) else domain) and is_disconnected(other):
+                authority_domain = tree.domain_served_by(record.master_of_record)
+                if (
+                    peer_domain := authority_domain if self._serves(domain) else domain
+                ) and is_disconnected(peer_domain):
                     self._split.add(domain)
         return self._split != before
 
@@ -42,15 +44,15 @@ class Roles:
 
     def drives(self, domain: str) -> bool:
         """Returns whether this controller is the domain's master-of-record or stands in for it."""
-        is_master = self._state.authority.is_decided_by(self._controller, domain)
-        return is_master or self.stands_in(domain)
+        is_master_of_record = self._state.authority.is_decided_by(self._controller, domain)
+        return is_master_of_record or self.stands_in(domain)
 
     def follows(self, domain: str) -> bool:
         """Returns whether this controller advances the steps of the domain's nodes, which needs current reports."""
         return self.drives(domain) and (domain not in self._split or self._serves(domain))
 
     def can_deliver(self, domain: str) -> bool:
-        """Returns whether a new step would reach the domain's nodes, either now or with a planned sync."""
+        """Returns whether a new step would reach the domain's nodes, either now or with a scheduled sync."""
         if domain not in self._split or self._serves(domain):
             return True
         tree = self._state.authority

@@ -1,4 +1,4 @@
-"""One view of policies and jobs, so that the engine can treat both alike."""
+"""A common view of policy and job rollouts, so that the engine can handle both the same way."""
 
 from __future__ import annotations
 
@@ -60,24 +60,24 @@ class Rollout:
 
 
 class Restrictions(NamedTuple):
-    """What a domain requires before its nodes change."""
+    """The freezes and constraints that restrict node updates in a domain."""
 
     levels: list[ConstraintLevel]
     #: Whether the nodes' own constraints are overridden.
     is_emergency: bool = False
 
 
-def rollout_of(facts: Facts, run: Run) -> Rollout | None:
-    """Returns the rollout of a run, or None if the job does not exist or the policy never did."""
+def read_rollout(facts: Facts, run: Run) -> Rollout | None:
+    """Returns a run's rollout, or None if the job does not exist or the policy has never existed."""
     if run.is_job:
         job = jobs.job_of(facts, run.name, run.domain)
-        return _of_job(facts, run, job) if job else None
+        return _build_job_rollout(facts, run, job) if job else None
     history = history_of(facts, run.owner, run.id, run.domain)
-    return _of_policy(facts, run, history) if history.latest else None
+    return _build_policy_rollout(facts, run, history) if history.latest else None
 
 
-def source_of(key: Key) -> Run | None:
-    """Returns the owner's run of the policy or job that a key declares or marks, or None for other keys."""
+def owner_run_for_key(key: Key) -> Run | None:
+    """Returns the owner domain's run for the policy or job that a key belongs to, or None for unrelated keys."""
     if job := jobs.job_of_key(key):
         return Run(job[0], job[0], f"jobs/{job[1]}")
     if policy := policy_of_key(key):
@@ -85,12 +85,12 @@ def source_of(key: Key) -> Run | None:
     return None
 
 
-def record_of(facts: Facts, run: Run, domain: str) -> RolloutRun:
+def read_run_record(facts: Facts, run: Run, domain: str) -> RolloutRun:
     """Returns a copy of a domain's record for the run's policy or job, which is empty if none was written."""
     return run.key_in(domain).read(facts) or RolloutRun()
 
 
-def restrictions_of(facts: Facts, rollout: Rollout, *, is_rollback: bool = False) -> Restrictions:
+def step_restrictions(facts: Facts, rollout: Rollout, *, is_rollback: bool = False) -> Restrictions:
     """Returns the restrictions on a step to the target, or on a rollback to the stable revision."""
     domain, history = rollout.run.domain, rollout.history
     if job := rollout.job:
@@ -101,17 +101,17 @@ def restrictions_of(facts: Facts, rollout: Rollout, *, is_rollback: bool = False
     return Restrictions(gates.levels_for(facts, target, domain), target.emergency is not None)
 
 
-def why_unapproved_below(facts: Facts, run: Run) -> str:
+def why_unapproved_downstream(facts: Facts, run: Run) -> str:
     """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
     for domain in domains_requiring_approval(
         facts, get_authority_table(facts).subtree_of(run.domain)[1:]
     ):
-        if (rollout := rollout_of(facts, run._replace(domain=domain))) and rollout.unapproved:
+        if (rollout := read_rollout(facts, run._replace(domain=domain))) and rollout.unapproved:
             return rollout.unapproved
     return ""
 
 
-def _of_policy(facts: Facts, run: Run, history: PolicyHistory) -> Rollout:
+def _build_policy_rollout(facts: Facts, run: Run, history: PolicyHistory) -> Rollout:
     current, target = history.current, history.target
     unapproved = gates.why_unapproved(facts, history)
     if current is None:
@@ -141,7 +141,7 @@ def _of_policy(facts: Facts, run: Run, history: PolicyHistory) -> Rollout:
     )
 
 
-def _of_job(facts: Facts, run: Run, job: jobs.Job) -> Rollout:
+def _build_job_rollout(facts: Facts, run: Run, job: jobs.Job) -> Rollout:
     return Rollout(
         run,
         job.spec.strategy,

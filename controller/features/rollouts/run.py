@@ -11,21 +11,26 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from controller.features.rollouts.accounts import (
-    domain_of,
     free_written_off,
     has_slots,
-    held,
-    settle_slots,
+    holder_domain,
+    outstanding_slots,
+    rebalance_slots,
     write_off,
 )
-from controller.features.rollouts.counts import ACTIVE, FAILED, added_up, total
-from controller.features.rollouts.nodes import OwnNodes
-from controller.features.rollouts.progress import advance, has_evidence, is_complete, set_state
+from controller.features.rollouts.counts import ACTIVE, FAILED, count_nodes, sum_by_wave
+from controller.features.rollouts.nodes import LocalNodeSummary
+from controller.features.rollouts.progress import (
+    advance_waves,
+    has_successful_canary,
+    is_complete,
+    set_state,
+)
 from controller.features.rollouts.rollout import (
     Rollout,
-    record_of,
-    rollout_of,
-    why_unapproved_below,
+    read_rollout,
+    read_run_record,
+    why_unapproved_downstream,
 )
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import why_unsafe
@@ -38,20 +43,20 @@ from federation.state.names import domains_with_collision
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
 
-#: How many nodes or domains a reason names.
-MAX_NAMED: Final = 3
+#: The maximum number of nodes or domains listed in a status message.
+MAX_EXAMPLES: Final = 3
 
 _HOLDER_REPLACED: Final = (
-    "the master-of-record was replaced or restored from a backup, so disconnected domains may hold slots that it does "
-    "not know of; resume the rollout when they have reconnected"
+    "the master-of-record was replaced or restored from a backup, so disconnected domains may still "
+    "be using part of the disruption budget; resume the rollout when they have reconnected"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
-    """What a domain knows about the rest of the tree."""
+class RolloutTreeView:
+    """A domain's view of a rollout in the rest of the domain tree."""
 
-    #: The records of the owner and of the parent domain. Both are None for the owner itself.
+    #: The run records of the owner domain and the parent domain. Both are None in the owner domain.
     lead: RolloutRun | None = None
     parent: RolloutRun | None = None
     children: Sequence[RolloutRun] = ()
@@ -60,17 +65,18 @@ class Surroundings:
     awaited: int = 0
     unreachable: Container[str] = ()
     retired: Container[str] = ()
-    #: Whether the domain's slots come from a controller that cannot see it, and may free them at any time.
+    #: Whether a domain ID collision hides this domain from a controller that granted its slots. That controller may
+    #: free the slots at any time.
     is_unseen: bool = False
-    #: For the owner: why some nodes are waiting for a user, and which release no longer has its recorded digest.
+    #: Set only in the owner domain: why some nodes are waiting for user action, and which release's digest has changed.
     blocker: str = ""
     changed_release: str = ""
 
 
-class Stop(NamedTuple):
-    """A pause or an abort that a controller decides."""
+class AutomaticStop(NamedTuple):
+    """An automatic pause or abort."""
 
-    #: Identifies the event. A cause that a user has resumed does not stop the rollout again.
+    #: A deduplication key. Once a user has resumed the rollout, the same cause does not stop it again.
     cause: str
     reason: str
     abort: bool = False
@@ -80,64 +86,74 @@ class NextRun(NamedTuple):
     """The result of `next_run`."""
 
     record: RolloutRun
-    #: How many of the domain's own nodes may take a slot.
+    #: The number of slots available to the domain's own nodes.
     slots: int = 0
-    #: Whether the domain's budget covers all slots in use. It may not after a transfer or a budget reduction.
+    #: Whether the domain is within its budget. It can be over budget after a transfer or a budget reduction.
     is_covered: bool = False
     promotes: bool = False
-    stop: Stop | None = None
+    stop: AutomaticStop | None = None
     #: Whether the whole rollout has nothing left to do.
     is_finished: bool = False
 
 
-def holder_of(before: RolloutRun, state: FederationState, domain: str, origin: Origin) -> str:
-    """Returns who holds a domain's slots: its master-of-record, with the log's incarnation and its first term.
+def slot_holder_id(
+    previous: RolloutRun, state: FederationState, domain: str, origin: Origin
+) -> str:
+    """Returns the ID of a domain's slot holder: "{domain}/{controller}/{incarnation}/{first authority term}".
 
-    A controller that regains authority is a new holder, because it may have returned slots that its parent has not
-    heard of.
+    A controller that regains authority becomes a new holder, because it may have returned slots without its parent
+    learning of it.
+
+    Args:
+        previous: The domain's stored run record. Its holder is kept if the controller and incarnation are unchanged.
+        state: The committed state.
+        domain: The domain that the slots belong to.
+        origin: The domain's master-of-record and its log incarnation.
     """
-    controller = f"{domain}/{origin.controller}/{origin.incarnation}/"
-    if before.holder.startswith(controller):
-        return before.holder
-    return f"{controller}{state.authority.records[domain].term}"
+    prefix = f"{domain}/{origin.controller}/{origin.incarnation}/"
+    if previous.holder.startswith(prefix):
+        return previous.holder
+    return f"{prefix}{state.authority.records[domain].term}"
 
 
-def surroundings_of(
+def read_tree_view(
     state: FederationState, rollout: Rollout, unreachable: Collection[str]
-) -> Surroundings:
+) -> RolloutTreeView:
     """Reads the records of a run's neighbors. `unreachable` lists the child domains that are disconnected."""
     run, tree = rollout.run, state.authority
-    children = {child: record_of(state, run, child) for child in tree.children_of(run.domain)}
+    children = {child: read_run_record(state, run, child) for child in tree.children_of(run.domain)}
     for child, record in children.items():
-        if domain_of(record.holder) != child:
+        if holder_domain(record.holder) != child:
             record.Clear()  # Otherwise, a child could return the slots of a sibling.
         if rollout.is_aborted and record.revision == rollout.revision:
-            # A child that has not approved the stable revision rolls back to an earlier one. Its report still counts.
-            view = rollout_of(state, run._replace(domain=child))
+            # A child that has not approved the stable revision rolls back to an earlier one. Accept its report anyway.
+            view = read_rollout(state, run._replace(domain=child))
             if view is not None and view.is_aborted and view.is_counted_in(record):
                 record.target = rollout.target
         if child in unreachable:
             mark_unreachable(record, rollout)
     silent = [
         name
-        for name, each in children.items()
-        if rollout.is_staged and not rollout.is_counted_in(each)
+        for name, child_record in children.items()
+        if rollout.is_staged and not rollout.is_counted_in(child_record)
     ]
     # A child that has not approved the revision will not report on it.
     views = (
-        rollout_of(state, run._replace(domain=each)) for each in silent if each not in unreachable
+        read_rollout(state, run._replace(domain=name)) for name in silent if name not in unreachable
     )
     target = rollout.history.target if rollout.history and run.is_owner else None
-    return Surroundings(
-        lead=None if run.is_owner else record_of(state, run, run.owner),
-        parent=None if run.is_owner else record_of(state, run, tree.records[run.domain].parent),
-        children=[each for each in children.values() if each.holder],
+    return RolloutTreeView(
+        lead=None if run.is_owner else read_run_record(state, run, run.owner),
+        parent=None
+        if run.is_owner
+        else read_run_record(state, run, tree.records[run.domain].parent),
+        children=[child_record for child_record in children.values() if child_record.holder],
         silent=silent,
-        awaited=sum(each is not None and each.revision == rollout.revision for each in views),
+        awaited=sum(view is not None and view.revision == rollout.revision for view in views),
         unreachable=unreachable,
         retired=tree.retired,
-        is_unseen=_is_unseen(state, run),
-        blocker=_blocker(state, rollout) if run.is_owner else "",
+        is_unseen=_is_hidden_by_collision(state, run),
+        blocker=_find_blocker(state, rollout) if run.is_owner else "",
         changed_release=why_changed(state, target) if target else "",
     )
 
@@ -145,7 +161,7 @@ def surroundings_of(
 def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
     """Adjusts a copy of a disconnected domain's record, so that no wave waits for the domain."""
     for wave in record.waves:
-        wave.deferred += total([wave], *ACTIVE)
+        wave.deferred += count_nodes([wave], *ACTIVE)
         wave.ready = wave.updating = wave.soaking = 0
     record.awaited_domains, record.expects_nodes = 0, False
     if record.candidate.node:
@@ -155,174 +171,220 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
 
 
 def next_run(
-    before: RolloutRun, holder: str, rollout: Rollout, around: Surroundings, own: OwnNodes
+    previous: RolloutRun,
+    holder: str,
+    rollout: Rollout,
+    tree_view: RolloutTreeView,
+    local_nodes: LocalNodeSummary,
 ) -> NextRun:
-    """Returns a domain's next record and what follows from it. `holder` is the result of `holder_of`."""
+    """Computes a domain's next run record and the resulting actions.
+
+    Args:
+        previous: The domain's stored run record.
+        holder: The domain's slot holder ID, from `slot_holder_id`.
+        rollout: The rollout as the domain sees it.
+        tree_view: The records of the owner, parent and child domains.
+        local_nodes: A summary of the domain's own nodes.
+    """
     run = RolloutRun(holder=holder, revision=rollout.revision, target=rollout.target)
-    _count(run, rollout, around, own)
-    run.sample_failure = _sample_failure(before, run, own)
-    stop = _stop_for_failures(before, run, rollout, own)
-    if before.holder != holder and before.state in UPDATING and rollout.is_staged:
-        stop = stop or Stop(holder, _HOLDER_REPLACED)
+    _aggregate_counts(run, rollout, tree_view, local_nodes)
+    run.sample_failure = _sample_failure(previous, run, local_nodes)
+    stop = _stop_for_failures(previous, run, rollout, local_nodes)
+    if previous.holder != holder and previous.state in UPDATING and rollout.is_staged:
+        stop = stop or AutomaticStop(holder, _HOLDER_REPLACED)
     # After a budget reduction, descendants return their slots and then receive fewer.
     may_spend = not (
-        stop or around.is_unseen or (around.lead is not None and around.lead.uncovered)
+        stop or tree_view.is_unseen or (tree_view.lead is not None and tree_view.lead.uncovered)
     )
-    slots = _settle(before, run, rollout, around, own if may_spend else own._replace(demand=0))
-    lead = around.lead if rollout.is_staged else None
-    is_finished = _is_at_rest(run) and (lead is None or _is_at_rest(lead))
-    if is_finished and rollout.is_counted_in(before) and _is_at_rest(before):
-        # A finished rollout is history. Nodes that join or leave later cause no events.
+    slots = _update_slot_accounts(
+        previous,
+        run,
+        rollout,
+        tree_view,
+        local_nodes if may_spend else local_nodes._replace(demand=0),
+    )
+    owner_record = tree_view.lead if rollout.is_staged else None
+    is_finished = _is_idle(run) and (owner_record is None or _is_idle(owner_record))
+    if is_finished and rollout.is_counted_in(previous) and _is_idle(previous):
+        # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
-        run.waves.extend(before.waves)
-    promotes = rollout.run.is_owner and _lead(
-        before, run, rollout, around, is_stopping=stop is not None
+        run.waves.extend(previous.waves)
+    promotes = rollout.run.is_owner and _update_owner_fields(
+        previous, run, rollout, tree_view, is_stopping=stop is not None
     )
     if rollout.run.is_owner:
         run.has_completed = is_complete(run) or (
-            before.has_completed and before.target == run.target
+            previous.has_completed and previous.target == run.target
         )
     return NextRun(run, slots, may_spend and not run.uncovered, promotes, stop, is_finished)
 
 
-def _is_at_rest(run: RolloutRun) -> bool:
-    """Returns whether a subtree has nothing left to do or to watch."""
-    return is_complete(run) and not (has_slots(run) or total(run.waves, "failed", "blocked"))
+def _is_idle(run: RolloutRun) -> bool:
+    """Returns whether a subtree has completed the rollout and has no outstanding slots, failures or blocked nodes."""
+    return is_complete(run) and not (has_slots(run) or count_nodes(run.waves, "failed", "blocked"))
 
 
-def _count(run: RolloutRun, rollout: Rollout, around: Surroundings, own: OwnNodes) -> None:
-    """Sums up the domain's own nodes and the reports of its children."""
-    reports = list(filter(rollout.is_counted_in, around.children))
-    run.waves.extend(added_up([own.waves, *(each.waves for each in reports)]))
-    run.silent_domains = len(around.silent) + sum(each.silent_domains for each in reports)
-    run.awaited_domains = around.awaited + sum(each.awaited_domains for each in reports)
-    run.has_changes = own.has_changes or any(each.has_changes for each in reports)
-    run.expects_nodes = own.expects_nodes or any(each.expects_nodes for each in reports)
+def _aggregate_counts(
+    run: RolloutRun, rollout: Rollout, tree_view: RolloutTreeView, local_nodes: LocalNodeSummary
+) -> None:
+    """Fills `run` with the combined counts of the domain's own nodes and its children."""
+    reports = list(filter(rollout.is_counted_in, tree_view.children))
+    run.waves.extend(sum_by_wave([local_nodes.waves, *(report.waves for report in reports)]))
+    run.silent_domains = len(tree_view.silent) + sum(report.silent_domains for report in reports)
+    run.awaited_domains = tree_view.awaited + sum(report.awaited_domains for report in reports)
+    run.has_changes = local_nodes.has_changes or any(report.has_changes for report in reports)
+    run.expects_nodes = local_nodes.expects_nodes or any(report.expects_nodes for report in reports)
     run.is_stable = (
-        rollout.is_stable and not around.silent and all(each.is_stable for each in reports)
+        rollout.is_stable and not tree_view.silent and all(report.is_stable for report in reports)
     )
-    tolerating = (
-        each for each in reports if not why_unsafe(rollout.strategy, each.waves, is_whole=False)
+    reports_within_limits = (
+        report
+        for report in reports
+        if not why_unsafe(rollout.strategy, report.waves, is_whole=False)
     )
-    run.failures = len(own.failed) + sum(total(each.waves, *FAILED) for each in tolerating)
-    run.failures_checksum = own.failures_checksum
-    offered = [
-        each for each in (own.candidate, *(e.candidate for e in reports)) if each and each.node
+    run.failures = len(local_nodes.failed) + sum(
+        count_nodes(report.waves, *FAILED) for report in reports_within_limits
+    )
+    run.failures_checksum = local_nodes.failures_checksum
+    candidates = [
+        candidate
+        for candidate in (local_nodes.candidate, *(e.candidate for e in reports))
+        if candidate and candidate.node
     ]
-    if offered and not (rollout.is_stable or has_evidence(run)):
+    if candidates and not (rollout.is_stable or has_successful_canary(run)):
         run.candidate.CopyFrom(
-            min(offered, key=lambda each: (each.is_unreachable, each.wave, each.node))
+            min(
+                candidates,
+                key=lambda candidate: (candidate.is_unreachable, candidate.wave, candidate.node),
+            )
         )
 
 
-def _sample_failure(before: RolloutRun, run: RolloutRun, own: OwnNodes) -> str:
-    """Returns the failure to record. It changes only along with other fields, so it causes no extra write."""
-    if before.revision != run.revision:
-        return own.sample_failure
-    if own.sample_failure and before.failures_checksum != run.failures_checksum:
-        return own.sample_failure
-    return before.sample_failure
+def _sample_failure(previous: RolloutRun, run: RolloutRun, local_nodes: LocalNodeSummary) -> str:
+    """Returns the example failure to record. It changes only when other fields do, so it causes no extra write."""
+    if previous.revision != run.revision:
+        return local_nodes.sample_failure
+    if local_nodes.sample_failure and previous.failures_checksum != run.failures_checksum:
+        return local_nodes.sample_failure
+    return previous.sample_failure
 
 
 def _stop_for_failures(
-    before: RolloutRun, run: RolloutRun, rollout: Rollout, own: OwnNodes
-) -> Stop | None:
-    """Applies `on_failure` if a new failure exceeds a limit. Resuming therefore accepts the failures so far."""
-    known = before if rollout.is_counted_in(before) else RolloutRun()
+    previous: RolloutRun, run: RolloutRun, rollout: Rollout, local_nodes: LocalNodeSummary
+) -> AutomaticStop | None:
+    """Applies `on_failure` if a new failure exceeds a limit. Known failures do not stop a resumed rollout again."""
+    known = previous if rollout.is_counted_in(previous) else RolloutRun()
     is_new = run.failures > known.failures or (
         run.failures == known.failures and run.failures_checksum != known.failures_checksum
     )
     reason = why_unsafe(rollout.strategy, run.waves, is_whole=rollout.run.is_owner)
     if rollout.is_aborted or not (is_new and reason):
         return None
-    if own.failed:
-        reason += f" ({summarize_names(own.failed, MAX_NAMED)} in {rollout.run.domain})"
+    if local_nodes.failed:
+        reason += f" ({summarize_names(local_nodes.failed, MAX_EXAMPLES)} in {rollout.run.domain})"
     if not (abort := aborts_on_failure(rollout.strategy)):
         reason += "; fix the cause and retry, abort, or resume to accept the failures"
-    return Stop(f"{run.target}/{run.failures}/{run.failures_checksum}", reason, abort)
+    return AutomaticStop(f"{run.target}/{run.failures}/{run.failures_checksum}", reason, abort)
 
 
-def _settle(
-    before: RolloutRun, run: RolloutRun, rollout: Rollout, around: Surroundings, own: OwnNodes
+def _update_slot_accounts(
+    previous: RolloutRun,
+    run: RolloutRun,
+    rollout: Rollout,
+    tree_view: RolloutTreeView,
+    local_nodes: LocalNodeSummary,
 ) -> int:
-    """Updates the slot accounts, and returns how many of the domain's own nodes may take a slot."""
-    parent, children = around.parent, around.children
-    if before.holder == run.holder:
+    """Updates the slot accounts, and returns the number of slots available to the domain's own nodes."""
+    parent, children = tree_view.parent, tree_view.children
+    if previous.holder == run.holder:
         # A new holder starts without slots, because it may not know which ones are in use.
-        run.upstream.MergeFrom(before.upstream)
-        run.downstream.MergeFrom(before.downstream)
-    run.epoch = rollout.epoch if around.lead is None else around.lead.epoch
-    if run.epoch != before.epoch:
+        run.upstream.MergeFrom(previous.upstream)
+        run.downstream.MergeFrom(previous.downstream)
+    run.epoch = rollout.epoch if tree_view.lead is None else tree_view.lead.epoch
+    if run.epoch != previous.epoch:
         write_off(run, parent, children)
-    free_written_off(run, parent, children, around.retired)
-    slots = settle_slots(
-        run, parent, children, budget=budget_of(rollout.strategy), used=own.used, demand=own.demand
+    free_written_off(run, parent, children, tree_view.retired)
+    slots = rebalance_slots(
+        run,
+        parent,
+        children,
+        budget=budget_of(rollout.strategy),
+        used=local_nodes.used,
+        demand=local_nodes.demand,
     )
-    run.used = own.used + sum(each.used for each in children)
-    responsive = {
-        each.holder for each in children if domain_of(each.holder) not in around.unreachable
+    run.used = local_nodes.used + sum(child.used for child in children)
+    reachable_holders = {
+        child.holder
+        for child in children
+        if holder_domain(child.holder) not in tree_view.unreachable
     }
     withholding = {
-        domain_of(holder)
-        for holder, each in run.downstream.items()
-        if held(each) and holder not in responsive
+        holder_domain(holder)
+        for holder, account in run.downstream.items()
+        if outstanding_slots(account) and holder not in reachable_holders
     }
-    withholding.update(*(each.withholding_domains for each in children))
-    run.withholding_domains.extend(sorted(withholding)[:MAX_NAMED])
+    withholding.update(*(child.withholding_domains for child in children))
+    run.withholding_domains.extend(sorted(withholding)[:MAX_EXAMPLES])
     return slots
 
 
-def _lead(
-    before: RolloutRun,
+def _update_owner_fields(
+    previous: RolloutRun,
     run: RolloutRun,
     rollout: Rollout,
-    around: Surroundings,
+    tree_view: RolloutTreeView,
     *,
     is_stopping: bool,
 ) -> bool:
-    """Sets the owner's fields, and returns whether the target has become stable."""
+    """Updates the fields that only the owner domain maintains, and returns whether the target has become stable."""
     run.released_waves = 1
-    if rollout.is_counted_in(before):
-        run.released_waves = min(max(1, before.released_waves), len(run.waves))
-        run.changes_nothing = before.changes_nothing
-        run.canaries.extend(before.canaries)
+    if rollout.is_counted_in(previous):
+        run.released_waves = min(max(1, previous.released_waves), len(run.waves))
+        run.changes_nothing = previous.changes_nothing
+        run.canaries.extend(previous.canaries)
     if rollout.is_stable or rollout.skips_waves:
         run.released_waves = len(run.waves)
-    is_held = is_stopping or rollout.is_paused or around.changed_release or not rollout.is_approved
-    promotes = not (is_held or rollout.is_stable) and advance(run, rollout)
-    set_state(run, rollout, around.blocker, around.changed_release)
-    if (run.state, run.revision) == (before.state, before.revision):
-        run.state_time.CopyFrom(before.state_time)
+    is_blocked = (
+        is_stopping or rollout.is_paused or tree_view.changed_release or not rollout.is_approved
+    )
+    promotes = not (is_blocked or rollout.is_stable) and advance_waves(run, rollout)
+    set_state(run, rollout, tree_view.blocker, tree_view.changed_release)
+    if (run.state, run.revision) == (previous.state, previous.revision):
+        run.state_time.CopyFrom(previous.state_time)
     return promotes
 
 
-def _is_unseen(state: FederationState, run: Run) -> bool:
-    """Returns whether a domain's slots come from a controller that cannot see it, because a domain ID clashes."""
+def _is_hidden_by_collision(state: FederationState, run: Run) -> bool:
+    """Returns whether a domain ID collision hides the run's domain from a controller that grants its slots."""
     tree = state.authority
     return any(
         tree.is_decided_by(controller, parent)
         for parent, domain in pairwise(tree.path_of(run.domain) or ())
         for link in domains_with_collision(state, f"domains/{domain}")
         if tree.is_within(parent, link) and not tree.is_within(run.owner, domain)
-        # Upstream of the link, the ID refers to the domain that won it.
+        # Upstream of this link, the ID refers to the other domain, which won the collision.
         if state.controller not in tree.controllers_above(link)[1:]
         for controller in tree.controllers_above(link)[1:]
     )
 
 
-def _blocker(state: FederationState, rollout: Rollout) -> str:
+def _find_blocker(state: FederationState, rollout: Rollout) -> str:
     """Returns why nodes are waiting for an approval or for a missing release, or an empty string."""
     run = rollout.run
 
     def defers_nodes(domain: str) -> bool:
-        return total(record_of(state, run, domain).waves, "deferred") > 0
+        return count_nodes(read_run_record(state, run, domain).waves, "deferred") > 0
 
     if rollout.history is None:
-        return why_unapproved_below(state, run) if defers_nodes(run.owner) else ""
+        return why_unapproved_downstream(state, run) if defers_nodes(run.owner) else ""
     if (target := rollout.history.target) and defers_nodes(run.owner):
         descendants = state.authority.subtree_of(run.owner)[1:]
-        with_artifacts = (each for each in descendants if any(state.subjects_of(each, "artifacts")))
+        with_artifacts = (
+            descendant
+            for descendant in descendants
+            if any(state.subjects_of(descendant, "artifacts"))
+        )
         for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
             if reason := why_missing(state, target, domain):
                 return reason
-    return why_unapproved_below(state, run)
+    return why_unapproved_downstream(state, run)

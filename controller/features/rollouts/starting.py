@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from controller.features.rollouts.nodes import Start
+from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import step_of, write_assignment
@@ -24,31 +24,31 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 
-#: Policy steps per commit. No call is served while a commit is drafted.
+#: The maximum number of policy steps per commit. It is small because drafting a commit blocks RPCs.
 STEPS_PER_COMMIT: Final = 8
 
 
 def start_policy_steps(
     proposal: Proposal,
     rollout: Rollout,
-    starts: Sequence[Start],
+    starts: Sequence[StepStart],
     controller: str,
     *,
     unconfirmed: bool,
-) -> Sequence[Start]:
-    """Drafts the first few of `starts`, and returns the rest for the next commit."""
+) -> Sequence[StepStart]:
+    """Drafts up to `STEPS_PER_COMMIT` of `starts`, and returns the rest for the next commit."""
     domain, principal = rollout.run.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
     for start in starts[:STEPS_PER_COMMIT]:
         if proposal.full or not _is_eligible(proposal, domain, start):
             continue
         node = assignments.of(f"nodes/{start.node}")
-        last = step_of(node.record, rollout.run.name)
-        if start.kind.is_broken and not (last and last.state in BROKEN):
+        last_step = step_of(node.record, rollout.run.name)
+        if start.kind.is_broken and not (last_step and last_step.state in BROKEN):
             continue  # The node has recovered, so it may have to wait for its wave.
         if start.needs_slot:
             _pin_hidden_revisions(node, rollout.run.name, proposal.wall_ms)
-        started = start_step(
+        result = start_step(
             node,
             rollout.run.name,
             start.kind.revision,
@@ -57,7 +57,7 @@ def start_policy_steps(
             has_free_slot=start.needs_slot,
             now_ms=proposal.wall_ms,
         )
-        if started is not Started.NOTHING:
+        if result is not Started.NOTHING:
             write_assignment(
                 proposal, domain, node.subject, node.record, principal, unconfirmed=unconfirmed
             )
@@ -65,9 +65,17 @@ def start_policy_steps(
 
 
 def start_job_steps(
-    proposal: Proposal, rollout: Rollout, job: Job, starts: Sequence[Start], controller: str
+    proposal: Proposal, rollout: Rollout, job: Job, starts: Sequence[StepStart], controller: str
 ) -> None:
-    """Drafts the steps of a job, and one command for all of their nodes."""
+    """Drafts a job's steps, and a single command that targets all of their nodes.
+
+    Args:
+        proposal: The commit being drafted.
+        rollout: The job's rollout in the nodes' domain.
+        job: The job to run.
+        starts: The steps that the engine chose. Must not be empty.
+        controller: This controller's ID, which is recorded as the command's issuer.
+    """
     domain, now_ms, principal = rollout.run.domain, proposal.wall_ms, f"controller:{controller}"
     command_id = derive_command_id(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
     assignments, nodes = Assignments(proposal, domain), []
@@ -75,7 +83,7 @@ def start_job_steps(
         if proposal.full or not _is_eligible(proposal, domain, start):
             continue
         node = assignments.of(f"nodes/{start.node}")
-        started = start_job_step(
+        result = start_job_step(
             node,
             job.name,
             job.revision,
@@ -85,13 +93,13 @@ def start_job_steps(
             expire_ms=job.expire_ms,
             now_ms=now_ms,
         )
-        if started is not Started.NOTHING:
+        if result is not Started.NOTHING:
             write_assignment(proposal, domain, node.subject, node.record, principal)
-        if started in (Started.TOOK_SLOT, Started.KEPT_SLOT):
+        if result in (Started.TOOK_SLOT, Started.KEPT_SLOT):
             nodes.append(start.node)
     if not nodes:
         return
-    links = (LINK_STATE.read(proposal, domain, f"nodes/{each}") for each in nodes)
+    links = (LINK_STATE.read(proposal, domain, f"nodes/{node_id}") for node_id in nodes)
     ttl_ms = limits_of(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
     command = facts_pb2.CommandFact(
         command_id=command_id,
@@ -110,9 +118,9 @@ def start_job_steps(
 
 
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
-    """Pins the stable targets of other policies where that needs no slot.
+    """Advances the node to the stable revisions of other policies, if doing so does not update any component.
 
-    Otherwise a step of `policy` could uncover an outdated value, such as a password that has been rotated.
+    Otherwise, a step of `policy` could expose an outdated value that it was overriding, such as a rotated password.
     """
     skipped = {policy, *(step.source for step in node.record.steps if step.state in UNAVAILABLE)}
     for name, history in node.assignments.staged.items():
@@ -129,19 +137,19 @@ def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
             )
 
 
-def _is_wave_by_id(rollout: Rollout, start: Start) -> bool:
+def _is_wave_by_id(rollout: Rollout, start: StepStart) -> bool:
     waves = rollout.strategy.waves
     return start.wave >= len(waves) or not waves[start.wave].node_filter
 
 
-def _is_eligible(facts: Facts, domain: str, start: Start) -> bool:
+def _is_eligible(facts: Facts, domain: str, start: StepStart) -> bool:
     """Returns whether a node is still in the domain, and whether its lifecycle stage allows the step."""
-    subject, kind = f"nodes/{start.node}", start.kind
-    node_at = find_node(facts, subject)
-    if node_at is None or node_at.home.domain != domain:
+    subject, node_class = f"nodes/{start.node}", start.kind
+    node = find_node(facts, subject)
+    if node is None or node.home.domain != domain:
         return False
     return (
-        kind.is_rollback
-        or not kind.needs_update
+        node_class.is_rollback
+        or not node_class.needs_update
         or accepts_desired_state(LIFECYCLE.read(facts, domain, subject))
     )

@@ -1,7 +1,7 @@
-"""The decision table for the state of a rollout.
+"""The decision table that determines a rollout's state.
 
-Disconnected controllers approve, stop and promote a revision concurrently, and their marks arrive in any order. The
-state therefore follows from the present facts alone, and not from the previous state.
+Disconnected controllers can approve, stop and promote a revision concurrently, and their marks arrive in any order. The
+state is therefore derived from the current records alone, never from the previous state.
 """
 
 from __future__ import annotations
@@ -22,74 +22,76 @@ from souverix.v1.rollout_pb2 import (
 )
 
 
-class Situation(NamedTuple):
-    """A rollout, and what its owner has found out about it."""
+class RolloutConditions(NamedTuple):
+    """The inputs to the decision table."""
 
     rollout: Rollout
     is_complete: bool = False
     is_expired: bool = False
-    #: Which release no longer has its recorded digest, or an empty string.
+    #: Describes a release whose digest has changed since the revision was created. Empty if there is none.
     changed_release: str = ""
 
 
-class Rule(NamedTuple):
+class RolloutStateRule(NamedTuple):
     """One row of the decision table."""
 
     state: RolloutState
     description: str
-    applies: Callable[[Situation], object]
-    reason: Callable[[Situation], str] = lambda _: ""
+    applies: Callable[[RolloutConditions], object]
+    reason: Callable[[RolloutConditions], str] = lambda _: ""
 
 
-#: The first rule that applies decides.
+#: The first matching rule determines the state.
 RULES: Final = (
-    Rule(
+    RolloutStateRule(
         ROLLOUT_STATE_EXPIRED,
         "an unfinished job has reached its deadline",
         lambda now: now.is_expired,
         lambda _: "the deadline passed before all nodes had run the job",
     ),
-    Rule(
+    RolloutStateRule(
         ROLLOUT_STATE_WAITING,
-        "the latest change needs an approval, and is not an aborted job",
+        "the latest change is awaiting approval (unless it is an aborted job)",
         lambda now: now.rollout.unapproved and not (now.rollout.job and now.rollout.is_aborted),
         lambda now: now.rollout.unapproved,
     ),
-    Rule(
+    RolloutStateRule(
         ROLLOUT_STATE_ABORTED,
-        "a user or `onFailure` has aborted a job, or a revision that is not stable",
+        "a user or `onFailure` aborted a job, or a revision that was not yet stable",
         lambda now: now.rollout.is_aborted,
         lambda now: now.rollout.stop_reason,
     ),
-    Rule(
+    RolloutStateRule(
         ROLLOUT_STATE_PAUSED,
-        "a pause, or the abort of a stable revision, has not been resumed",
+        "the rollout was paused, or aborted after it became stable, and has not been resumed",
         lambda now: now.rollout.is_paused,
         lambda now: now.rollout.stop_reason,
     ),
-    Rule(
+    RolloutStateRule(
         ROLLOUT_STATE_COMPLETED,
-        "every domain has reported that the revision is stable and that all nodes hold it",
+        "every domain reports that the revision is stable and assigned to all nodes",
         lambda now: now.is_complete,
     ),
-    Rule(ROLLOUT_STATE_TAIL, "all waves have passed", lambda now: now.rollout.is_stable),
-    Rule(
+    RolloutStateRule(
+        ROLLOUT_STATE_TAIL, "all waves have passed", lambda now: now.rollout.is_stable
+    ),
+    RolloutStateRule(
         ROLLOUT_STATE_PAUSED,
-        "a release no longer has the digest that the rollout recorded",
+        "a release's digest has changed since the revision was created",
         lambda now: now.changed_release,
         lambda now: now.changed_release,
     ),
-    Rule(ROLLOUT_STATE_RUNNING, "otherwise", lambda _: True),
+    RolloutStateRule(ROLLOUT_STATE_RUNNING, "otherwise", lambda _: True),
 )
 
-#: The states in which nodes start the current revision.
+#: The states in which nodes can start updating to the current revision.
 UPDATING: Final = (ROLLOUT_STATE_RUNNING, ROLLOUT_STATE_TAIL)
 
-#: The states that only a user can end.
-HELD: Final = (ROLLOUT_STATE_WAITING, ROLLOUT_STATE_PAUSED, ROLLOUT_STATE_ABORTED)
+#: The states that a rollout leaves only through user action.
+AWAITING_USER: Final = (ROLLOUT_STATE_WAITING, ROLLOUT_STATE_PAUSED, ROLLOUT_STATE_ABORTED)
 
 
-def state_in(situation: Situation) -> tuple[RolloutState, str]:
+def derive_state(situation: RolloutConditions) -> tuple[RolloutState, str]:
     """Returns the state of a rollout and the reason for it, which may be empty."""
-    rule = next(each for each in RULES if each.applies(situation))
+    rule = next(rule for rule in RULES if rule.applies(situation))
     return rule.state, rule.reason(situation)

@@ -1,23 +1,24 @@
-"""Builds the status of a rollout from its policy or job and the run records.
+"""Builds a rollout's status from its policy or job and the run records.
 
-A descendant domain reads its share under a name of its own, such as "domains/zone/policies/global.sip", so a role in
-that domain is enough (decision 165). A share reveals nothing about other domains: no filter, count or reason.
+A *share* is a descendant domain's part of a rollout. It has its own resource name, such as
+"domains/zone/policies/global.sip", so users can read it with a role in that domain alone. A share does not reveal the
+filters, counts or status messages of other domains.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from controller.features.rollouts.counts import NODE_STATES, total
+from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import (
     Rollout,
-    record_of,
-    rollout_of,
-    why_unapproved_below,
+    read_rollout,
+    read_run_record,
+    why_unapproved_downstream,
 )
 from controller.features.rollouts.run import mark_unreachable
-from controller.features.rollouts.states import HELD, Situation, state_in
+from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.facts import Facts, get_authority_table
@@ -32,8 +33,8 @@ from souverix.v1 import rollout_pb2
 _NOT_PROCESSED: Final = "the master-of-record has not processed the latest change yet"
 
 
-def run_named(name: str) -> Run:
-    """Returns the run for the name of a policy, a job or a share. Raises `InvalidField`."""
+def parse_run_name(name: str) -> Run:
+    """Parses the resource name of a policy, job or share into a run. Raises `InvalidField`."""
     match name.split("/"):
         case ["domains", domain, collection, last] if collection in RUN_COLLECTIONS:
             owner, source_id = last.split(".", 1) if "." in last else (domain, last)
@@ -45,71 +46,83 @@ def run_named(name: str) -> Run:
 
 
 def rollout_message(facts: Facts, name: str) -> rollout_pb2.Rollout | None:
-    """Returns the status of the policy, job or share with a name, or None if it is unknown. Raises `InvalidField`."""
-    return status_of(facts, run_named(name))
+    """Returns the rollout status of the named policy, job or share, or None if not found. Raises `InvalidField`."""
+    return build_rollout_status(facts, parse_run_name(name))
 
 
-def status_of(
+def build_rollout_status(
     facts: Facts, run: Run, *, is_unreachable: bool = False
 ) -> rollout_pb2.Rollout | None:
-    """Returns the status of a rollout, or its share in `run.domain`. Returns None if there is none.
+    """Returns the status of a rollout, or of its share in `run.domain`, or None if there is no such rollout or share.
 
-    `is_unreachable` says that the share's domain is disconnected.
+    Set `is_unreachable` if the share's domain is disconnected.
     """
     tree = get_authority_table(facts)
     is_known = run.domain in tree.records and tree.is_within(run.domain, run.owner)
-    if not is_known or (rollout := rollout_of(facts, run)) is None:
+    if not is_known or (rollout := read_rollout(facts, run)) is None:
         return None
     if run.is_owner:
-        return _whole(facts, rollout)
-    record = record_of(facts, run, run.domain)
-    if not (rollout.is_staged and total(record.waves, *NODE_STATES)):
+        return _build_owner_status(facts, rollout)
+    record = read_run_record(facts, run, run.domain)
+    if not (rollout.is_staged and count_nodes(record.waves, *NODE_STATES)):
         return None
     if is_unreachable:
         mark_unreachable(record, rollout)
-    return _share(facts, rollout, record)
+    return _build_share_status(facts, rollout, record)
 
 
-def _whole(facts: Facts, rollout: Rollout) -> rollout_pb2.Rollout:
-    run, status = rollout.run, _described(rollout)
-    lead = record_of(facts, run, run.owner)
-    unapproved = rollout.unapproved or why_unapproved_below(facts, run)
-    status.state, status.reason = _state_of(rollout, lead, unapproved)
+def _build_owner_status(facts: Facts, rollout: Rollout) -> rollout_pb2.Rollout:
+    run, status = rollout.run, _build_base_status(rollout)
+    owner_record = read_run_record(facts, run, run.owner)
+    approval_blocker = rollout.unapproved or why_unapproved_downstream(facts, run)
+    status.state, status.reason = _current_state(rollout, owner_record, approval_blocker)
     status.awaits_approval, status.complete = (
-        bool(unapproved),
-        not (unapproved or rollout.is_staged),
+        bool(approval_blocker),
+        not (approval_blocker or rollout.is_staged),
     )
     if status.HasField("strategy"):
-        status.budget, status.used = budget_of(rollout.strategy), lead.used
-    if rollout.is_staged and rollout.is_counted_in(lead):
-        status.waves.extend(lead.waves)
-        status.released_waves = lead.released_waves
-        status.complete = is_complete(lead) and not (unapproved or rollout.is_aborted)
-    if rollout.is_counted_in(lead) and lead.state == status.state:
-        status.state_time.CopyFrom(lead.state_time)
+        status.budget, status.used = budget_of(rollout.strategy), owner_record.used
+    if rollout.is_staged and rollout.is_counted_in(owner_record):
+        status.waves.extend(owner_record.waves)
+        status.released_waves = owner_record.released_waves
+        status.complete = is_complete(owner_record) and not (approval_blocker or rollout.is_aborted)
+    if rollout.is_counted_in(owner_record) and owner_record.state == status.state:
+        status.state_time.CopyFrom(owner_record.state_time)
     return status
 
 
-def _state_of(
-    rollout: Rollout, lead: RolloutRun, unapproved: str
+def _current_state(
+    rollout: Rollout, owner_record: RolloutRun, approval_blocker: str
 ) -> tuple[rollout_pb2.RolloutState, str]:
-    """Returns the state and its reason. The owner's record lags behind users' actions, and is used only if current."""
-    is_counted = rollout.is_counted_in(lead)
-    if is_counted and lead.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
-        return lead.state, lead.reason
-    state, reason = state_in(Situation(rollout, is_complete=not (rollout.is_staged or unapproved)))
-    if state in HELD:
-        return state, lead.reason if is_counted and lead.state == state else reason
+    """Returns a rollout's state and reason. The owner's record can lag behind user actions, and is ignored if stale."""
+    is_record_current = rollout.is_counted_in(owner_record)
+    if is_record_current and owner_record.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
+        return owner_record.state, owner_record.reason
+    state, reason = derive_state(
+        RolloutConditions(rollout, is_complete=not (rollout.is_staged or approval_blocker))
+    )
+    if state in AWAITING_USER:
+        return (
+            state,
+            owner_record.reason if is_record_current and owner_record.state == state else reason,
+        )
     if not rollout.is_staged:
-        return state, unapproved
-    is_resumed = lead.state == rollout_pb2.ROLLOUT_STATE_PAUSED and lead.epoch != rollout.epoch
-    if not is_counted or is_resumed or lead.state == rollout_pb2.ROLLOUT_STATE_WAITING:
+        return state, approval_blocker
+    is_resumed = (
+        owner_record.state == rollout_pb2.ROLLOUT_STATE_PAUSED
+        and owner_record.epoch != rollout.epoch
+    )
+    if (
+        not is_record_current
+        or is_resumed
+        or owner_record.state == rollout_pb2.ROLLOUT_STATE_WAITING
+    ):
         return rollout_pb2.ROLLOUT_STATE_UNSPECIFIED, _NOT_PROCESSED
-    return lead.state, lead.reason
+    return owner_record.state, owner_record.reason
 
 
-def _share(facts: Facts, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Rollout:
-    run, share = rollout.run, _described(rollout)
+def _build_share_status(facts: Facts, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Rollout:
+    run, share = rollout.run, _build_base_status(rollout)
     share.name = f"domains/{run.domain}/{run.subject.partition('/')[0]}/{run.owner}.{run.id}"
     share.share_domain, share.awaits_approval, share.approver = (
         run.domain,
@@ -117,15 +130,15 @@ def _share(facts: Facts, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Ro
         "",
     )
     share.strategy.CopyFrom(
-        rollout_pb2.RolloutStrategy(waves=[{"name": each.name} for each in rollout.strategy.waves])
+        rollout_pb2.RolloutStrategy(waves=[{"name": wave.name} for wave in rollout.strategy.waves])
     )
-    lead = record_of(facts, run, run.owner)
-    share.state, _ = _state_of(rollout, lead, rollout.unapproved)
-    if rollout.is_counted_in(lead):
-        share.released_waves = lead.released_waves
+    owner_record = read_run_record(facts, run, run.owner)
+    share.state, _ = _current_state(rollout, owner_record, rollout.unapproved)
+    if rollout.is_counted_in(owner_record):
+        share.released_waves = owner_record.released_waves
         share.complete = share.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
-        if lead.state == share.state:
-            share.state_time.CopyFrom(lead.state_time)
+        if owner_record.state == share.state:
+            share.state_time.CopyFrom(owner_record.state_time)
     if not rollout.is_counted_in(record):
         share.reason = f"{run.domain} has not reported on this revision yet"
         return share
@@ -135,8 +148,8 @@ def _share(facts: Facts, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Ro
     return share
 
 
-def _described(rollout: Rollout) -> rollout_pb2.Rollout:
-    """Returns the fields that come from the policy or job alone."""
+def _build_base_status(rollout: Rollout) -> rollout_pb2.Rollout:
+    """Returns a status with only the fields that do not depend on run records."""
     run, history, job = rollout.run, rollout.history, rollout.job
     status, latest = (
         rollout_pb2.Rollout(name=run.name, id=run.id, domain=run.owner),
@@ -147,14 +160,14 @@ def _described(rollout: Rollout) -> rollout_pb2.Rollout:
     if job:
         status.summary = (job.spec.action.WhichOneof("action") or "").replace("_", "-")
     if history and latest:
-        status.revision, status.summary = latest.id, _summary(latest)
+        status.revision, status.summary = latest.id, _summarize_revision(latest)
         status.stable_revision, status.target_revision = id_of(history.stable), rollout.target
-    if (marked := job or latest) and marked.marks.approval:
-        status.approver = marked.marks.approval.approver
+    if (source := job or latest) and source.marks.approval:
+        status.approver = source.marks.approval.approver
     return status
 
 
-def _summary(revision: Revision) -> str:
+def _summarize_revision(revision: Revision) -> str:
     if revision.is_deletion:
         return "deletion"
     components = sorted(revision.spec.components.items())

@@ -28,7 +28,7 @@ Mask = npt.NDArray[np.bool_]
 MAX_WAVES: Final = 32
 MAX_SOAK_DAYS: Final = 30
 
-#: The modes in which a node receives an update, either immediately or at its next visit.
+#: The connectivity modes in which a node receives an update, either immediately or at its next scheduled connection.
 _REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
 
 
@@ -42,7 +42,7 @@ def check_strategy(strategy: RolloutStrategy, field: str) -> None:
     _check_waves(strategy.waves, f"{field}.waves")
     order = strategy.component_order
     if len(order) > MAX_COMPONENTS or len(set(order) - {""}) != len(order):
-        problem = f"must name at most {MAX_COMPONENTS} components, each once"
+        problem = f"must list at most {MAX_COMPONENTS} components, without duplicates"
         raise InvalidField(f"{field}.component_order", problem)
     for name in ("soak_time", "node_timeout"):
         if getattr(strategy, name).ToNanoseconds() < 0:
@@ -67,13 +67,14 @@ def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
             raise InvalidField(f"{path}.max_failed_percent", "must be at most 100")
         if any(_contains(earlier, wave) for earlier in waves[:index]):
             problem = (
-                "is empty, because an earlier wave has all its nodes; percentages are cumulative"
+                "selects no nodes, because an earlier wave already includes all of them; percentages "
+                "are cumulative"
             )
             raise InvalidField(path, problem)
 
 
 def _contains(wave: RolloutWave, other: RolloutWave) -> bool:
-    """Returns whether `wave` selects all nodes of `other` in any fleet."""
+    """Returns whether `wave` always selects every node that `other` selects."""
     covers_filter = wave.node_filter in ("", other.node_filter)
     return covers_filter and (wave.percent or 100) >= (other.percent or 100)
 
@@ -96,7 +97,7 @@ class Waves:
         self._hashed_rows = self._percentiles = np.empty(0, np.int64)
 
     def of(self, snapshot: Snapshot, rows: Rows, *, uses_filters: bool = True) -> Rows:
-        """Returns the index of each node's wave. Without `uses_filters`, waves that have a filter stay empty."""
+        """Returns each node's wave index. If `uses_filters` is false, waves that have a filter are skipped."""
         waves = np.full(len(rows), len(self._waves))
         for index, wave in reversed(list(enumerate(self._waves))):
             if uses_filters or not wave.node_filter:
@@ -107,7 +108,9 @@ class Waves:
         return waves
 
     def _percentiles_of(self, snapshot: Snapshot, rows: Rows) -> Rows:
-        """Returns a number from 0 to 99 for each node. It is the same for every revision and at every controller."""
+        """Hashes each node ID to a number from 0 to 99, which is the same for every revision and on every
+        controller.
+        """
         if not np.array_equal(rows, self._hashed_rows):
             is_new = ~np.isin(rows, self._hashed_rows)
             ids = snapshot.columns.ids.column(rows[is_new]).tolist()
@@ -121,7 +124,10 @@ class Waves:
 
 
 def is_reachable(snapshot: Snapshot, rows: Rows) -> Mask:
-    """Returns which nodes are connected and in service. The guard and the evidence also need a first report."""
+    """Returns a mask of the nodes that are connected and in service, and have reported at least once.
+
+    Without a report, the controller could not check whether an update is safe or has succeeded.
+    """
     reachable = is_one_of(snapshot.column("mode", rows), _REACHABLE)
     reachable &= snapshot.column("report_ms", rows) != NEVER
     return reachable & ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows)
@@ -135,7 +141,15 @@ def is_permitted(
     is_emergency: bool,
     obeys_windows: bool = True,
 ) -> Mask:
-    """Returns which nodes `levels` and their own constraints allow to change now. An emergency obeys only `levels`."""
+    """Returns a mask of the nodes whose freezes and constraints allow an update now.
+
+    Args:
+        snapshot: The read model and the current time.
+        rows: The nodes to check.
+        levels: The freezes and constraints that the nodes inherit from their domains.
+        is_emergency: Whether to ignore the nodes' own constraints and check only `levels`.
+        obeys_windows: Whether to check maintenance windows. Ignored in an emergency.
+    """
     if is_emergency:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
     return can_start_update(snapshot, rows, levels, obeys_windows=obeys_windows)

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from controller.features.rollouts.counts import FAILED, NODE_STATES, total
-from controller.features.rollouts.engine import Decision
-from controller.features.rollouts.nodes import Start
-from controller.features.rollouts.rollout import Rollout, record_of, rollout_of
+from controller.features.rollouts.counts import FAILED, NODE_STATES, count_nodes
+from controller.features.rollouts.engine import RolloutDecision
+from controller.features.rollouts.nodes import StepStart
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, Step, step_of
 from controller.fleet.assignment.states import BROKEN
@@ -83,16 +83,16 @@ class Checks:
     # Controllers.
 
     @contextmanager
-    def deciding(self, proposal: Proposal, decision: Decision) -> Iterator[None]:
+    def deciding(self, proposal: Proposal, decision: RolloutDecision) -> Iterator[None]:
         """Checks the record and the steps that the engine drafts in the block."""
         run, rollouts = decision.rollout.run, self._rollouts
-        record = record_of(proposal, run, run.domain)
+        record = read_run_record(proposal, run, run.domain)
         before = [
             (e, Assignments(proposal, run.domain).of(f"nodes/{e.node}")) for e in decision.starts
         ]
         yield
         self._check_record(
-            proposal.state, decision.rollout, record, record_of(proposal, run, run.domain)
+            proposal.state, decision.rollout, record, read_run_record(proposal, run, run.domain)
         )
         for start, old in before:
             node, new = rollouts.nodes[start.node], old.assignments.of(old.subject)
@@ -123,7 +123,9 @@ class Checks:
             return
         self._holders[run].add(record.holder)
         if self._world.verbose:
-            counts = {each: count for each in NODE_STATES if (count := total(record.waves, each))}
+            counts = {
+                each: count for each in NODE_STATES if (count := count_nodes(record.waves, each))
+            }
             progress = (
                 f"{enum_field_name(record, 'state')} wave {record.released_waves} {record.reason}"
                 if run.is_owner
@@ -137,7 +139,7 @@ class Checks:
             was_released or rollout.is_stable or rollout.skips_waves
         ):
             require(
-                not total(record.waves[:1], *FAILED) or not rollout.epoch.endswith("/0"),
+                not count_nodes(record.waves[:1], *FAILED) or not rollout.epoch.endswith("/0"),
                 "I20",
                 f"{run.name} opens a wave although a canary has failed",
             )
@@ -150,7 +152,7 @@ class Checks:
             if rollout.is_aborted:
                 # Each domain rolls back to the stable revision that it has approved.
                 domains = state.authority.subtree_of(run.domain)
-                views = (rollout_of(state, run._replace(domain=each)) for each in domains)
+                views = (read_rollout(state, run._replace(domain=each)) for each in domains)
                 targets.update(each.target for each in views if each and each.is_aborted)
             if not targets <= edits.keys():
                 return
@@ -158,7 +160,7 @@ class Checks:
             soaked = {name for name, step in steps if step in nodes[name].soaked}
         # Until all domains have reported, a node that has moved can be counted in each of them.
         require(
-            total(record.waves, "succeeded") <= sum(1 + nodes[name].moves for name in soaked),
+            count_nodes(record.waves, "succeeded") <= sum(1 + nodes[name].moves for name in soaked),
             "I24",
             f"{run} counts more updated nodes than {soaked}",
         )
@@ -178,12 +180,12 @@ class Checks:
                     f"{node.name} is assigned {name} {wanted} without a slot",
                 )
 
-    def _check_job_step(self, run: Run, start: Start, new: AssignedNode) -> None:
+    def _check_job_step(self, run: Run, start: StepStart, new: AssignedNode) -> None:
         """I20: only a canary runs a job before one has run it successfully, unless the node moved into an empty job."""
         empty_ms = self._found_empty_ms.get(run.name)
         if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
             return
-        lead, nodes = record_of(new.facts, run, run.owner), self._rollouts.nodes.values()
+        lead, nodes = read_run_record(new.facts, run, run.owner), self._rollouts.nodes.values()
         if not (start.kind.is_broken or self._is_canary(run.name, lead, start, new)):
             require(
                 any(self.has_run(each, run.name) for each in nodes) or lead.changes_nothing,
@@ -191,7 +193,7 @@ class Checks:
                 f"{start.node} gets {run.name}, but no canary has run it",
             )
 
-    def _is_canary(self, name: str, lead: RolloutRun, start: Start, node: AssignedNode) -> bool:
+    def _is_canary(self, name: str, lead: RolloutRun, start: StepStart, node: AssignedNode) -> bool:
         waves = self._rollouts.users.strategies[name].waves
         is_tagged = waves and waves[0].node_filter
         return start.node in lead.canaries or (
@@ -199,7 +201,7 @@ class Checks:
         )
 
     def _check_step(
-        self, revision: Revision, start: Start, old: AssignedNode, new: AssignedNode
+        self, revision: Revision, start: StepStart, old: AssignedNode, new: AssignedNode
     ) -> None:
         """I29: a step respects pauses and waves. I20: only a canary is updated before one has soaked."""
         policy = Policy(revision.owner, revision.policy)
@@ -215,7 +217,9 @@ class Checks:
         require(not revision.is_paused, "I29", f"{described}, which is paused")
         if last.state in BROKEN or revision.skips_waves:
             return
-        lead = record_of(new.facts, Run(policy.owner, policy.owner, policy.subject), policy.owner)
+        lead = read_run_record(
+            new.facts, Run(policy.owner, policy.owner, policy.subject), policy.owner
+        )
         lead = lead if lead.target == revision.id else RolloutRun()
         if self._is_canary(name, lead, start, new):
             return

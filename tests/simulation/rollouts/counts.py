@@ -5,10 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, UNFINISHED, total
+from controller.features.rollouts.counts import (
+    FAILED,
+    IN_PROGRESS,
+    NODE_STATES,
+    UNFINISHED,
+    count_nodes,
+)
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import rollout_of
-from controller.features.rollouts.status import run_named
+from controller.features.rollouts.rollout import read_rollout
+from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.verdict import advise
 from souverix.formatting import enum_field_name
 from souverix.v1 import advice_pb2, rollout_pb2
@@ -27,7 +33,7 @@ class Counted:
         self, rollouts: Rollouts, status: rollout_pb2.Rollout, twins: Sequence[Twin]
     ) -> None:
         self._rollouts, self._status, self._twins = rollouts, status, twins
-        self._run, self._policy = run_named(status.name), Policy(status.domain, status.id)
+        self._run, self._policy = parse_run_name(status.name), Policy(status.domain, status.id)
         self._target = rollouts.edits.get(self._policy, {}).get(status.target_revision)
         self._states, self._waves = dict[Node, str](), dict[Node, int]()
         #: The target by domain path. After an abort, it depends on what the domain has approved.
@@ -36,7 +42,7 @@ class Counted:
         snapshot = rollouts.leaders[root].snapshot()
         paths = {each.declaration.path for each in twins if status.domain in each.declaration.path}
         for path in sorted(paths):
-            rollout = rollout_of(root.state, self._run._replace(domain=path[-1]))
+            rollout = read_rollout(root.state, self._run._replace(domain=path[-1]))
             assert rollout is not None
             self._targets[path] = rollout.target if rollout.is_aborted else status.target_revision
             selection = RolloutNodes(root.state, rollout).select(snapshot)
@@ -46,7 +52,7 @@ class Counted:
 
     def check(self) -> None:
         """Raises `InvariantViolated` if a count or a verdict is untrue, or if a node waits for no reason."""
-        self._require(not total(self._status.waves, *IN_PROGRESS), "I19", "a step never ends")
+        self._require(not count_nodes(self._status.waves, *IN_PROGRESS), "I19", "a step never ends")
         if self._status.awaits_approval:
             return  # Domains may be counting different revisions.
         self._check_counts()
@@ -68,7 +74,7 @@ class Counted:
                 self._require(not self._waves.get(node), "I25", f"{node.name} is a canary")
         if self._run.is_job and status.state not in (*_UPDATING, rollout_pb2.ROLLOUT_STATE_PAUSED):
             return
-        if status.target_revision == status.stable_revision and not total(
+        if status.target_revision == status.stable_revision and not count_nodes(
             status.waves, *UNFINISHED
         ):
             self._check_final_counts()
@@ -95,7 +101,7 @@ class Counted:
                 least += declaration.is_selected(self._policy, target.spec)
                 most += self._policy.owner in declaration.path
         most += len(self._rollouts.nodes) - len(self._twins)
-        is_plausible = least <= total(self._status.waves, *NODE_STATES) <= most
+        is_plausible = least <= count_nodes(self._status.waves, *NODE_STATES) <= most
         self._require(is_plausible, "I25", f"it concerns {least} to {most} nodes")
 
     def _check_verdict(self) -> None:
@@ -170,5 +176,5 @@ class Counted:
 
 def describe(status: rollout_pb2.Rollout) -> str:
     """Summarizes a status for an error message."""
-    counts = {each: count for each in NODE_STATES if (count := total(status.waves, each))}
+    counts = {each: count for each in NODE_STATES if (count := count_nodes(status.waves, each))}
     return f"{status.name} {status.revision} is {enum_field_name(status, 'state')} ({status.reason}) with {counts}"

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from controller.features.rollouts.engine import Decision, Engine, affects_assignments
+from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.following import Followed, follow
@@ -176,7 +176,7 @@ class Leader:
     def _submit(self, key: Run | Node, write: Callable[[Proposal], Any]) -> None:
         def done(rest: Any, error: Exception | None) -> None:
             self._pending_writes -= 1
-            if isinstance(rest, Decision):
+            if isinstance(rest, RolloutDecision):
                 self._submit(key, partial(self._write_decision, decision=rest))
             self.queue([key] if error is None and isinstance(key, Run) else [])
 
@@ -197,7 +197,9 @@ class Leader:
         if decision is not None and decision.has_writes:
             self._submit(run, partial(self._write_decision, decision=decision))
 
-    def _write_decision(self, proposal: Proposal, decision: Decision) -> Decision | None:
+    def _write_decision(
+        self, proposal: Proposal, decision: RolloutDecision
+    ) -> RolloutDecision | None:
         with self._rollouts.checks.deciding(proposal, decision):
             return self._engine.write(proposal, decision)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from controller.features.rollouts.counts import total
+from controller.features.rollouts.counts import count_nodes
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
 from souverix.v1 import policy_pb2, rollout_pb2
 from tests.simulation.fleet import Fleet
@@ -191,7 +191,7 @@ class RandomHistory:
             users.edit(policy, fixes)
         elif (
             status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
-            or total(status.waves, "failed", "stuck")
+            or count_nodes(status.waves, "failed", "stuck")
             or "rollout retry" in status.reason
             or (rollouts.may_have_lost_writes and not status.complete)
         ):
@@ -219,7 +219,7 @@ class RandomHistory:
             rollouts.advance()
         rollouts.settle()
         for name, status in at_rest.statuses.items():
-            is_finished = not total(status.waves, "blocked", "failed")
+            is_finished = not count_nodes(status.waves, "blocked", "failed")
             require(
                 not (is_finished and rollouts.decisions[name]),
                 "I36",

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from controller.features.attention.checks.names import check_collision
-from controller.features.rollouts.rollout import rollout_of
-from controller.features.rollouts.run import surroundings_of
+from controller.features.rollouts.rollout import read_rollout
+from controller.features.rollouts.run import read_tree_view
 from controller.fleet.facts import Home, find_node_home
 from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
@@ -113,8 +113,8 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
     unseen = []
     for region in (a, b):
         sync(region, root)
-        rollout = rollout_of(region.state, Run("staging", ROOT, "jobs/r"))
-        unseen.append(rollout and surroundings_of(region.state, rollout, ()).is_unseen)
+        rollout = read_rollout(region.state, Run("staging", ROOT, "jobs/r"))
+        unseen.append(rollout and read_tree_view(region.state, rollout, ()).is_unseen)
     assert unseen == [False, True]
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from controller.features.rollouts.budget import Account, Ledger, divide, settle
+from controller.features.rollouts.budget import Account, Ledger, allocate_slots, divide_fairly
 from tests.examples import seeds
 
 #: Random runs. A run that exceeds the budget is found in about one of ten, if the rules allow it.
@@ -58,7 +58,7 @@ def is_exceeded(seed: int, after_restore: Callable[[Site], None]) -> bool:
         site, what = chance.choice(sites), chance.random()
         if what < 0.5:
             wanted = chance.randint(0, 4) if site in zones else 0
-            settled = settle(site.ledger, site.used, wanted, site.needed)
+            settled = allocate_slots(site.ledger, site.used, wanted, site.needed)
             site.ledger, site.missing = settled.ledger, settled.needed
             began = chance.randint(0, settled.available)
             site.used += began
@@ -117,19 +117,19 @@ def test_it_would_be_exceeded_if_a_restored_log_kept_its_places() -> None:
 
 
 def test_nodes_get_places_until_all_are_in_use() -> None:
-    settled = settle(Ledger(3), 1, 5, {})
+    settled = allocate_slots(Ledger(3), 1, 5, {})
     assert (settled.available, settled.needed) == (2, 3)
 
 
 def test_places_that_nobody_needs_are_returned() -> None:
-    settled = settle(Ledger(above={"region/1": Account(5)}), 1, 1, {})
+    settled = allocate_slots(Ledger(above={"region/1": Account(5)}), 1, 1, {})
     assert settled.ledger.above == {"region/1": Account(5, 3)}
     assert settled.ledger.free(2) == 0
 
 
 def test_a_reduced_budget_gives_no_places_until_enough_are_free() -> None:
     ledger = Ledger(2, below={"zone/1": Account(3)})
-    assert settle(ledger, 0, 1, {"zone/1": 1}).available == 0
+    assert allocate_slots(ledger, 0, 1, {"zone/1": 1}).available == 0
 
 
 @pytest.mark.parametrize(
@@ -144,4 +144,4 @@ def test_a_reduced_budget_gives_no_places_until_enough_are_free() -> None:
 def test_places_are_divided_evenly(
     places: int, needs: dict[str, int], shares: dict[str, int]
 ) -> None:
-    assert divide(places, needs) == shares
+    assert divide_fairly(places, needs) == shares

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from controller.features.rollouts.content import MAX_DOWNLOADS, ContentAhead
+from controller.features.rollouts.content import MAX_DOWNLOADS, ReleasePrefetcher
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.fleet.facts import timestamp
 from controller.nodelink.session_states import SessionState
@@ -59,7 +59,7 @@ class Surroundings:
         self.withheld: dict[str, bytes] = {}
         self.downloads = 0
         self.fetched: list[str] = []
-        self.ahead = ContentAhead(controller.replica, self, self)  # type: ignore[arg-type]
+        self.ahead = ReleasePrefetcher(controller.replica, self, self)  # type: ignore[arg-type]
 
     async def fetch(self, digest: str) -> None:
         self.fetched.append(digest)

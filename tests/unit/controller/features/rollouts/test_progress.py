@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controller.features.rollouts.counts import Counts
-from controller.features.rollouts.progress import MAX_CANARIES, advance
+from controller.features.rollouts.progress import MAX_CANARIES, advance_waves
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.rollouts.runs import Run
@@ -22,7 +22,7 @@ def advanced(
     rollout = Rollout(
         Run("top", "top", "policies/p"), RolloutStrategy(waves=[wave or {"percent": 10}])
     )
-    return run, advance(run, rollout)
+    return run, advance_waves(run, rollout)
 
 
 @pytest.mark.parametrize(("awaited", "released"), [(1, 1), (0, 2)])

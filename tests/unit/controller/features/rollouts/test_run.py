@@ -8,29 +8,29 @@ from typing import Any
 import pytest
 
 from controller.features.rollouts.counts import Counts
-from controller.features.rollouts.nodes import OwnNodes
+from controller.features.rollouts.nodes import LocalNodeSummary
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.run import (
     NextRun,
-    Surroundings,
+    RolloutTreeView,
     mark_unreachable,
     next_run,
-    surroundings_of,
+    read_tree_view,
 )
 from controller.fleet.rollouts.runs import Run
 from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 from tests.federation_fixture import ROOT, root_controller
 
-NO_NODES = OwnNodes([Counts()])
+NO_NODES = LocalNodeSummary([Counts()])
 
 
-def waiting(count: int) -> OwnNodes:
-    return OwnNodes([Counts(ready=count)], demand=count, has_changes=True)
+def waiting(count: int) -> LocalNodeSummary:
+    return LocalNodeSummary([Counts(ready=count)], demand=count, has_changes=True)
 
 
-def failed(*nodes: str) -> OwnNodes:
-    return OwnNodes([Counts(failed=len(nodes))], failed=nodes)
+def failed(*nodes: str) -> LocalNodeSummary:
+    return LocalNodeSummary([Counts(failed=len(nodes))], failed=nodes)
 
 
 class Tree:
@@ -43,20 +43,23 @@ class Tree:
         self.top, self.zones = RolloutRun(), dict[str, RolloutRun]()
 
     def lead(
-        self, own: OwnNodes = NO_NODES, unreachable: tuple[str, ...] = (), holder: str = "top/1"
+        self,
+        own: LocalNodeSummary = NO_NODES,
+        unreachable: tuple[str, ...] = (),
+        holder: str = "top/1",
     ) -> NextRun:
         for zone in unreachable:
             mark_unreachable(self.zones[zone], self.rollout)
-        around = Surroundings(children=list(self.zones.values()), unreachable=unreachable)
+        around = RolloutTreeView(children=list(self.zones.values()), unreachable=unreachable)
         result = next_run(self.top, holder, self.rollout, around, own)
         self.top = result.record
         return result
 
-    def report(self, zone: str, own: OwnNodes, incarnation: int = 1) -> NextRun:
+    def report(self, zone: str, own: LocalNodeSummary, incarnation: int = 1) -> NextRun:
         rollout = replace(self.rollout, run=self.rollout.run._replace(domain=zone))
         before = self.zones.get(zone, RolloutRun())
         result = next_run(
-            before, f"{zone}/{incarnation}", rollout, Surroundings(self.top, self.top), own
+            before, f"{zone}/{incarnation}", rollout, RolloutTreeView(self.top, self.top), own
         )
         self.zones[zone] = result.record
         return result
@@ -79,7 +82,7 @@ def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
     forged = RolloutRun(holder="b/1", upstream={"top/1": RolloutAccount(granted=2, returned=2)})
     root.submit(lambda p: p.write(*rollout.run.key_in("a"), forged, principal="controller:a"))
     before = RolloutRun(holder="top/1", downstream={"b/1": RolloutAccount(granted=2)})
-    around = surroundings_of(root.state, rollout, ["b"])
+    around = read_tree_view(root.state, rollout, ["b"])
     assert next_run(before, "top/1", rollout, around, waiting(5)).slots == 0
 
 
