@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.assignment.rules import id_of
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import (
@@ -26,7 +26,7 @@ from controller.fleet.drift_waivers import (
     POLICY_FIELD,
 )
 from controller.fleet.facts import Bodies
-from controller.fleet.revisions.history import PolicyHistory, histories_along
+from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import describe_file_drift
 from controller.fleet.supply.installed import to_installed_component
@@ -161,7 +161,7 @@ def _assignment_inputs(
     # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
     yield bytes([record.is_in_transit(node.record, placement), *is_selected])
-    yield record.inputs_of(node.record)
+    yield record.assignment_cache_key(node.record)
 
 
 def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Iterator[bytes]:
@@ -264,7 +264,7 @@ class DomainInputsCache:
         domain_inputs = self._by_domain.get(domain)
         if domain_inputs is None:
             path = self._state.authority.path_of(domain) or (domain,)
-            histories = histories_along(self._state, domain)
+            histories = histories_on_path(self._state, domain)
             parts = [self._policy_inputs(history) for history in histories]
             if releases := [*filter(None, map(self._releases_in, path))]:
                 # Trust affects the result: if several artifacts have the same version, a verified artifact is
@@ -308,7 +308,7 @@ class DomainInputsCache:
         values = (
             history.name,
             write and (write.dot, self._state.effective_stamp(key, write)),
-            *map(id_of, (history.current, history.stable, history.baseline)),
+            *map(id_or_empty, (history.current, history.stable, history.baseline)),
             [
                 (revision.id, revision.is_aborted, revision.time_ms)
                 for revision in history.revisions

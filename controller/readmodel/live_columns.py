@@ -36,7 +36,11 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError
 
-from controller.fleet.assignment.record import assignment_of, has_only_progressed, outline_of
+from controller.fleet.assignment.record import (
+    has_only_progressed,
+    read_assignment,
+    serialize_outline,
+)
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -596,7 +600,7 @@ def _read_progress(
 ) -> dict[str, Any] | None:
     """Returns the updated "steps" field, or None if the node's pinned revisions may have changed too."""
     before = columns.values["steps"].values[columns.column("steps").item(row)]
-    after = outline_of(assignment_of(facts, domain, subject))
+    after = serialize_outline(read_assignment(facts, domain, subject))
     return {"steps": after} if has_only_progressed(before, after) else None
 
 

@@ -21,7 +21,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import numpy as np
 
-from controller.fleet.assignment.record import assignment_of, outline_of
+from controller.fleet.assignment.record import read_assignment, serialize_outline
 from controller.fleet.attestation.record import recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
 from controller.fleet.drift_onset import step_times_ms
@@ -315,8 +315,8 @@ def summarize_node(
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
     if NODE_ASSIGNMENT in bodies:
-        record = assignment_of(facts, domain, subject)
-        fields["steps"] = outline_of(record)
+        record = read_assignment(facts, domain, subject)
+        fields["steps"] = serialize_outline(record)
         fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *step_times_ms(record)])
     return NodeSummary(
         domain=domain,

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
-from controller.fleet.assignment.membership import reassigning
+from controller.fleet.assignment.membership import reassign_on_change
 from controller.fleet.facts import Facts, find_node_home, forwarded_from, is_retired, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask
 from controller.fleet.twin.fields import check_desired_state
@@ -245,7 +245,7 @@ def draft_node(
             next_step=NEW_ID_HINT,
         )
     now = timestamp(proposal.wall_ms)
-    with reassigning(proposal, domain, subject, context.principal, context.unconfirmed):
+    with reassign_on_change(proposal, domain, subject, context.principal, context.unconfirmed):
         context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
         context.write(
             domain,

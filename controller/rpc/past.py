@@ -26,7 +26,7 @@ from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import subject_domains
-from controller.fleet.revisions.history import keys_of as policy_keys
+from controller.fleet.revisions.history import history_keys as policy_keys
 from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer

@@ -10,9 +10,9 @@ import pytest
 
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.rollout import read_run_record
-from controller.fleet.revisions.history import PolicyHistory, history_of
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.jobs import MAX_TTL_MS
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.progress import RunApplier
@@ -91,7 +91,7 @@ class Story(Rollouts):
 
     def history(self, policy: Policy) -> PolicyHistory:
         """Returns a policy's history at the root."""
-        return history_of(self.replica().state, *policy)
+        return read_policy_history(self.replica().state, *policy)
 
     def running(self, key: str = VERSION, component: str = "sip") -> list[int | None]:
         """Returns one value of each node."""
@@ -214,7 +214,7 @@ def test_an_abort_that_races_with_the_promotion_is_only_a_pause(story: Story) ->
     story.run_until(lambda: story.b.update)
     story.partition(B)
     story.settle()
-    assert history_of(story.replica(B).state, *TRIAL, B).target is None
+    assert read_policy_history(story.replica(B).state, *TRIAL, B).target is None
     story.reconnect()
     assert story.running() == [2, 1, 2]
     assert AtRest(story).statuses[TRIAL.name].state == rollout_pb2.ROLLOUT_STATE_PAUSED
@@ -441,7 +441,9 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     story.users.edit(SITE, {"sip.version": 2})
     root = story.replica().state
     story.run_until(
-        lambda: count_nodes(read_run_record(root, Run(C, C, SITE.subject), C).waves, "soaking")
+        lambda: count_nodes(
+            read_run_record(root, DomainRun(C, C, SITE.subject), C).waves, "soaking"
+        )
     )
     story.partition(C)
     story.settle()
@@ -459,7 +461,7 @@ def test_a_rollback_counts_a_domain_that_has_not_approved_the_stable_revision(st
     story.control(SIP, "approve")
     story.control(SIP, "abort")
     assert story.running() == [2, 1, 2]
-    record = read_run_record(story.replica().state, Run(ROOT, ROOT, SIP.subject), ROOT)
+    record = read_run_record(story.replica().state, DomainRun(ROOT, ROOT, SIP.subject), ROOT)
     assert (record.silent_domains, count_nodes(record.waves, "deferred")) == (0, 0)
     AtRest(story).check()
 

@@ -150,7 +150,7 @@ def machines() -> list[Machine]:
             "Update of a node by a rollout",
             "controller/fleet/assignment/states.py",
             "The state of one step, as the node's controller observes it.",
-            steps.State.UPDATING,
+            steps.StepPhase.UPDATING,
             steps.TRANSITIONS,
             _rollout_rules(),
         ),

@@ -10,7 +10,7 @@ from google.protobuf import json_format
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare_conflict, find_merge_blocker
-from controller.fleet.assignment.membership import reassigning
+from controller.fleet.assignment.membership import reassign_on_change
 from controller.fleet.facts import (
     Facts,
     committed_state,
@@ -226,7 +226,7 @@ class ConflictService(ServicePart):
 def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
     """Writes the value that resolves a conflict, with new pins if it changes which policies select a node."""
     if key.aspect in (NODE_SPEC, DESIRED_STATE):
-        with reassigning(
+        with reassign_on_change(
             context.proposal, key.domain, key.subject, context.principal, context.unconfirmed
         ):
             context.write(*key, body)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from controller.fleet.assignment.record import assignment_of, in_progress
+from controller.fleet.assignment.record import read_assignment, step_in_progress
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import delivery_key, get_delivery_state
 from controller.fleet.facts import Facts, exists, summarize_names
@@ -143,6 +143,6 @@ def _updating(state: FederationState, domain: str) -> Iterator[str]:
     has_rollouts = any(state.subjects_of(domain, kind) for kind in ("runs", "jobruns"))
     facts = StateScan(state)
     for subject in state.subjects_of(domain, "nodes") if has_rollouts else ():
-        step = in_progress(assignment_of(facts, domain, subject))
+        step = step_in_progress(read_assignment(facts, domain, subject))
         if step is not None and lives_in(facts, domain, subject):
             yield "/".join(islice(step.source.split("/"), 1, None, 2))

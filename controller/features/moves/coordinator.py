@@ -11,7 +11,7 @@ from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import summarize_names
 from controller.fleet.revisions.history import histories_in
-from controller.fleet.revisions.marks import exempted
+from controller.fleet.revisions.marks import draft_exemption
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
@@ -77,7 +77,9 @@ class MoveCoordinator(Reconciler[int]):
             return
         for history in histories_in(self.state, move.source):
             for revision in dict.fromkeys(filter(None, (history.stable, history.baseline))):
-                key, marks = exempted(proposal, revision.rollout._replace(owner=move.successor))
+                key, marks = draft_exemption(
+                    proposal, revision.rollout._replace(owner=move.successor)
+                )
                 proposal.write(*key, marks, principal=move.principal)
 
     def _lead(self, proposal: Proposal, move: DomainMove) -> None:

@@ -16,7 +16,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.domain_rules import domains_requiring_approval, path_to
 from controller.fleet.enrollment import tokens
 from controller.fleet.facts import Facts, exists, summarize_names
-from controller.fleet.revisions.history import histories_along
+from controller.fleet.revisions.history import histories_on_path
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
 from federation.state.state import FederationState
 from souverix.formatting import counted
@@ -57,7 +57,7 @@ def released_policies(state: FederationState, move: DomainMove) -> list[str]:
         return []
     return [
         f"{each.owner}/{each.policy}"
-        for each in histories_along(state, move.source)
+        for each in histories_on_path(state, move.source)
         if each.owner in kept and each.awaits_approval
     ]
 

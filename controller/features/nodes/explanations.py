@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.features.nodes.causes import causes_of
 from controller.features.nodes.history import event_message
 from controller.features.nodes.reads import whole_node
-from controller.fleet.assignment.rules import id_of
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.configuration_drift import format_path, parse_path
 from controller.fleet.desired.effective import (
     GOVERNED_FIELDS,
@@ -27,7 +27,7 @@ from controller.fleet.drift_waivers import (
     VERSION_FIELD,
 )
 from controller.fleet.lifecycle.updates import display_lifecycle
-from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.component_views import (
@@ -232,7 +232,10 @@ class _Explainer:
         policy = next((each for each in effective.policies if each.name == source), None)
         if policy is None:
             yield from self._key(self._node_key(DESIRED_STATE), role, note)
-        elif id_of(history_of(self._state, policy.domain, policy.policy).latest) == policy.revision:
+        elif (
+            id_or_empty(read_policy_history(self._state, policy.domain, policy.policy).latest)
+            == policy.revision
+        ):
             yield from self._key(policy.key, role, note)
         else:  # The last edit of the policy awaits approval.
             subject = RolloutId(policy.domain, policy.policy, policy.revision).subject

@@ -17,7 +17,7 @@ from controller.features.nodes.basic_view import fill_basic, keep_basic
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import Members, members_of
 from controller.fleet.assignment.record import describe_steps
-from controller.fleet.assignment.resolution import resolved_release
+from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
@@ -29,7 +29,7 @@ from controller.fleet.lifecycle.stages import (
     allowed_transitions,
     get_lifecycle_stage,
 )
-from controller.fleet.revisions.history import keys_of as policy_keys
+from controller.fleet.revisions.history import history_keys as policy_keys
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
 from controller.fleet.trust_score import build_trust_message, fill_trust
@@ -228,7 +228,9 @@ def whole_node(
             component=declared.component,
         )
     for declared, version in get_declared_versions(effective.desired).items():
-        release = resolved_release(supply_policy, node.domain, subject, declared.component, version)
+        release = resolve_node_release(
+            supply_policy, node.domain, subject, declared.component, version
+        )
         if release is not None and release.rejection:
             node.effective_desired_state.held_back.add(
                 version=version,

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
-from controller.fleet.assignment.membership import move_assigned_node, reassigning
-from controller.fleet.assignment.record import assignment_of, in_progress
+from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
+from controller.fleet.assignment.record import read_assignment, step_in_progress
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.connectivity import reported_until_ms
@@ -221,7 +221,9 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
 
     def decide(context: WriteContext, node_at: NodeAt) -> None:
         domain, subject = node_at.home.domain, node_at.subject
-        with reassigning(context.proposal, domain, subject, context.principal, context.unconfirmed):
+        with reassign_on_change(
+            context.proposal, domain, subject, context.principal, context.unconfirmed
+        ):
             if spec_mask is not None:
                 old = NODE_SPEC.read(context.proposal, domain, subject) or node_pb2.NodeSpec()
                 spec = apply_update_mask(spec_mask, old, node.spec)
@@ -294,7 +296,7 @@ def _check_not_updating(facts: Facts, node_at: NodeAt) -> None:
     """Refuses to move a node while a rollout updates it: its slot in the budget would be free too early. Raises
     `WrongState`.
     """
-    step = in_progress(assignment_of(facts, node_at.home.domain, node_at.subject))
+    step = step_in_progress(read_assignment(facts, node_at.home.domain, node_at.subject))
     if step is not None:
         raise WrongState(
             f"{step.source} updates {node_at.subject}: move it when the update has ended",

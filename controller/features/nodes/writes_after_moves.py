@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
 
-from controller.fleet.assignment.membership import reassigning
+from controller.fleet.assignment.membership import reassign_on_change
 from controller.fleet.facts import find_node_home
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.state.applied import AppliedCommit
@@ -55,7 +55,11 @@ class WritesAfterMoves(Reconciler[str]):
 
     def _carry(self, proposal: Proposal, subject: str) -> None:
         home = find_node_home(proposal, subject)
-        with reassigning(proposal, home.domain, subject, self.principal) if home else nullcontext():
+        with (
+            reassign_on_change(proposal, home.domain, subject, self.principal)
+            if home
+            else nullcontext()
+        ):
             carried = copy_late_writes(proposal, subject)
         if carried:
             record = audit_pb2.AuditRecord(

@@ -29,7 +29,7 @@ from controller.features.policies.vulnerabilities import (
 )
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.waves import check_strategy
-from controller.fleet.assignment.record import owner_of
+from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import (
     PolicyAtRevision,
     list_domain_policies,
@@ -37,7 +37,7 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
-from controller.fleet.revisions.history import history_of, policy_of_key
+from controller.fleet.revisions.history import policy_for_key, read_policy_history
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
@@ -68,18 +68,18 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
     def complete(self, resource: policy_pb2.Policy, facts: Facts, subject: str) -> None:
         """Adds the policy's revision status."""
-        add_revisions(resource, facts, history_of(facts, resource.domain, resource.id))
+        add_revisions(resource, facts, read_policy_history(facts, resource.domain, resource.id))
 
     def subject_of(self, key: Key) -> str:
         """Returns the subject that a key affects. A revision's rollout marks affect its policy."""
-        owner, policy = policy_of_key(key) or ("", "")
+        owner, policy = policy_for_key(key) or ("", "")
         subject = self.kind.subject(policy)
         is_mark = key.aspect == ROLLOUT_MARKS and owner == key.domain
         return subject if is_mark and self.kind.exists(self._state, owner, subject) else key.subject
 
     def keys(self, domain: str, subject: str) -> Sequence[Key]:
         """Returns the policy's keys, including the keys that determine its revision status."""
-        revisions = history_of(self._state, domain, subject.partition("/")[2]).revisions
+        revisions = read_policy_history(self._state, domain, subject.partition("/")[2]).revisions
         marks = (revision.rollout.key_in(domain) for revision in revisions)
         return [*super().keys(domain, subject), Key(domain, subject, POLICY_HISTORY), *marks]
 
@@ -88,7 +88,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     ) -> Any:
         """Returns a page of a policy's revisions, newest first. Raises `InvalidWrite`, `NotFound`."""
         domain, subject = self.kind.named(request.name)
-        history = history_of(self._state, domain, subject.partition("/")[2])
+        history = read_policy_history(self._state, domain, subject.partition("/")[2])
         if not history.revisions or is_retired(self._state, domain):
             raise self.kind.missing(domain, subject)
         by_position = {f"{n:06}": revision for n, revision in enumerate(history.revisions)}
@@ -139,10 +139,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         self._validate(request.spec)
         check_domain(state, domain)
         preceding = self._preceding_edits(request, domain)
-        access = self._access(request, caller, {domain, *map(owner_of, preceding)})
+        access = self._access(request, caller, {domain, *map(owner_domain, preceding)})
         await nodes.caught_up()
         freshness, subtree = current_freshness(self._replica), state.authority.subtree_of(domain)
-        history = history_of(state, domain, subject.partition("/")[2])
+        history = read_policy_history(state, domain, subject.partition("/")[2])
         stored_spec = history.spec or policy_pb2.PolicySpec()
         edited_policy = (
             PolicyAtRevision(domain, history.policy, request.spec)

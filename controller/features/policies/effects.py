@@ -21,7 +21,7 @@ from controller.features.policies.vulnerabilities import release_changes
 from controller.features.rollouts.plan import format_name_list
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import owner_of
+from controller.fleet.assignment.record import owner_domain
 from controller.fleet.audit.changes import changes_between, truncate_value
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import (
@@ -247,7 +247,7 @@ class PolicyEffects:
                 access.require_viewer(policy.domain)
         if not (access.may_write or all(access.sees(policy.domain) for policy in assumed.policies)):
             for source, _, _ in sorted(_policy_values(assumed) - _policy_values(current)):
-                access.require_viewer(owner_of(source))
+                access.require_viewer(owner_domain(source))
 
 
 def _policy_values(effective: EffectiveState) -> set[tuple[str, GovernedField, Keys]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from controller.fleet.assignment.resolution import resolved_release
+from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.desired.effective import (
     EffectiveState,
     PolicyAtRevision,
@@ -89,7 +89,7 @@ def build_node_preview(
             continue
         component = reply.components.add(component=name, configuration=component_spec.configuration)
         component.version = component_spec.target_version or running_versions.get(name, "")
-        release = component.version and resolved_release(
+        release = component.version and resolve_node_release(
             supply_policy, domain, subject, name, component.version
         )
         if release and release.content:

@@ -12,7 +12,7 @@ from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.revisions.edits import domain_views, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
-from controller.fleet.rollouts.gates import why_changed, why_unapproved
+from controller.fleet.rollouts.gates import why_release_changed, why_unapproved
 from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
 
@@ -118,7 +118,7 @@ def _revision_state(
             policy_pb2.REVISION_STATE_SUPERSEDED,
             "lost to a concurrent edit" if revision.is_loser else "",
         )
-    reason = _stop_reason(revision) if revision.is_paused else why_changed(facts, revision)
+    reason = _stop_reason(revision) if revision.is_paused else why_release_changed(facts, revision)
     return (
         policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING,
         reason,

@@ -18,7 +18,7 @@ from controller.features.rollouts.status import (
     rollout_message,
 )
 from controller.fleet.facts import exists
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS, Run, run_of, runs_in
+from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
@@ -101,7 +101,7 @@ async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rol
     return status
 
 
-def _recount(replica: Replica, run: Run, status: rollout_pb2.Rollout) -> None:
+def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> None:
     """Refreshes a completed rollout's node counts, because its record is not updated when nodes join or leave."""
     state, columns = replica.state, replica.nodes.columns
     rollout = read_rollout(state, run)
@@ -121,7 +121,7 @@ def _recount(replica: Replica, run: Run, status: rollout_pb2.Rollout) -> None:
 
 
 def _status_with_freshness(
-    state: FederationState, run: Run, freshness: Freshness
+    state: FederationState, run: DomainRun, freshness: Freshness
 ) -> rollout_pb2.Rollout | None:
     if run.domain not in state.authority.records:
         return None
@@ -131,9 +131,9 @@ def _status_with_freshness(
     return status
 
 
-def _owned_runs(state: FederationState, scope: DomainScope) -> list[Run]:
+def _owned_runs(state: FederationState, scope: DomainScope) -> list[DomainRun]:
     return [
-        Run(domain, domain, subject)
+        DomainRun(domain, domain, subject)
         for domain in scope.domains()
         for collection in RUN_COLLECTIONS
         for subject in state.subjects_of(domain, collection)
@@ -157,7 +157,7 @@ class _RolloutWatchView:
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         for key in applied.except_nodes():
-            run = run_of(key.domain, key.subject) or owner_run_for_key(key)
+            run = parse_run_subject(key.domain, key.subject) or owner_run_for_key(key)
             if run is not None and key.domain == run.owner and self._scope.holds(run.owner):
                 yield run.name
 

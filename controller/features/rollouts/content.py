@@ -22,7 +22,7 @@ from controller.features.rollouts.rollout import Rollout, read_rollout, read_run
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.rollouts.runs import Run, run_of, runs_in
+from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
 from controller.fleet.supply.platforms import required_payloads
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.nodelink.link_manager import LinkManager
@@ -87,7 +87,7 @@ class ReleasePrefetcher:
         self._links, self._withheld = links.links, links.drift_corrector.withheld
         self._payloads = payloads
         #: The prefetch plan of each run that has waiting nodes. A value of None means that the plan must be recomputed.
-        self._outlooks: dict[Run, _PrefetchPlan | None] = {}
+        self._outlooks: dict[DomainRun, _PrefetchPlan | None] = {}
         self._has_scanned = False
         #: The nodes to re-evaluate in the next pass, and the nodes to re-evaluate after their first report.
         self._changed: set[str] = set()
@@ -117,7 +117,7 @@ class ReleasePrefetcher:
         if applied.authority_changed:
             self._has_scanned = False
         for key in applied.of(aspects.ROLLOUT_RUN):
-            if (run := run_of(key.domain, key.subject)) and self._decides(run.domain):
+            if (run := parse_run_subject(key.domain, key.subject)) and self._decides(run.domain):
                 self._outlooks.setdefault(run)
         if self._outlooks:
             if any(map(affects_assignments, applied.except_nodes())):
@@ -174,7 +174,7 @@ class ReleasePrefetcher:
     def _decides(self, domain: str) -> bool:
         return self._state.authority.is_decided_by(self._state.controller, domain)
 
-    def _outlook_of(self, run: Run) -> _PrefetchPlan | None:
+    def _outlook_of(self, run: DomainRun) -> _PrefetchPlan | None:
         """Returns a run's prefetch plan, or None if there is nothing to prefetch. Drops runs without waiting nodes."""
         state, plan = self._state, self._outlooks[run]
         is_waiting = count_nodes(read_run_record(state, run, run.domain).waves, "ready", "deferred")

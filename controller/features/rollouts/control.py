@@ -10,9 +10,9 @@ from controller.features.rollouts.status import rollout_message
 from controller.fleet.facts import Facts
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
-from controller.fleet.revisions.history import PolicyHistory, history_of
-from controller.fleet.rollouts.controls import control, stopped_by_user
-from controller.fleet.rollouts.jobs import Job, job_of
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
+from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
+from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
@@ -64,10 +64,10 @@ class RolloutControl(ServicePart):
             check_domain(facts, domain)
             check_etag(request.etag, kind.etag(facts, domain, subject), request.name)
             if not is_job:
-                history = history_of(facts, domain, subject.partition("/")[2])
+                history = read_policy_history(facts, domain, subject.partition("/")[2])
                 revision = self._control_policy(context, history, request, caller)
                 context.add_audit_details({"revision": revision})
-            elif job := job_of(facts, request.name):
+            elif job := read_job(facts, request.name):
                 _control_job(context, job, request)
             else:
                 raise kind.missing(domain, subject)
@@ -103,7 +103,7 @@ class RolloutControl(ServicePart):
                 history.name,
                 request.reason,
             ).domain
-        return control(
+        return draft_policy_action(
             facts, context.write, history, request, caller.principal, facts.wall_ms, override_domain
         )
 
@@ -131,14 +131,18 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
     if job.has_expired(facts.wall_ms):
         raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)
     if request.action in _STOP_ACTIONS:
-        draft = stopped_by_user(facts, job.rollout, request, principal, facts.wall_ms)
+        draft = draft_user_stop(facts, job.rollout, request, principal, facts.wall_ms)
     else:
         check_autonomy(context, permissions_to_run(job.spec.action), job.rollout.owner)
         if request.action == ROLLOUT_ACTION_APPROVE:
             _require_second_user(principal, [job.author], job.name)
-            draft = marks.approved(facts, job.rollout, principal, job.spec.strategy, facts.wall_ms)
+            draft = marks.draft_approval(
+                facts, job.rollout, principal, job.spec.strategy, facts.wall_ms
+            )
         else:
-            draft = marks.resumed(facts, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY)
+            draft = marks.draft_resume(
+                facts, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY
+            )
     if draft is not None:
         context.write(*draft[0], draft[1])
 

@@ -43,10 +43,10 @@ from controller.features.rollouts.run import (
 from controller.features.rollouts.starting import start_job_steps, start_policy_steps
 from controller.features.rollouts.states import RolloutConditions, derive_state
 from controller.features.rollouts.waves import Rows, is_reachable
-from controller.fleet.assignment.record import Step, assignment_of, step_of
+from controller.fleet.assignment.record import Step, find_step, read_assignment
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.revisions import marks
-from controller.fleet.rollouts.runs import Run, run_of, runs_in
+from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
@@ -107,11 +107,11 @@ class Engine:
     def __init__(self, state: FederationState, controller: str, live: LiveColumns) -> None:
         self._state, self._controller, self._live = state, controller, live
         self.roles = RolloutRoles(state, controller)
-        self._active: dict[str, dict[Run, _ActiveRun]] = {}
+        self._active: dict[str, dict[DomainRun, _ActiveRun]] = {}
         #: The nodes whose rows must be refreshed, or None for all outdated rows.
         self._changed: set[str] | None = None
 
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[DomainRun]:
         """Returns all runs that this controller drives or was driving. Re-evaluate them when the roles change."""
         self._changed = None
         domains = filter(self.roles.drives, self._state.authority.records)
@@ -119,11 +119,11 @@ class Engine:
             run for domain in domains for run in runs_in(self._state, domain)
         ] + self._all_active()
 
-    def active_in(self, domain: str) -> list[Run]:
+    def active_in(self, domain: str) -> list[DomainRun]:
         """Returns a domain's unfinished runs. Re-evaluate them when a child connects or disconnects."""
         return list(self._active.get(domain, ()))
 
-    def note(self, applied: AppliedCommit) -> list[Run]:
+    def note(self, applied: AppliedCommit) -> list[DomainRun]:
         """Returns the runs that a commit affects."""
         if applied.authority_changed or applied.of(*_DOMAIN_ASPECTS):
             return self.runs()
@@ -138,7 +138,7 @@ class Engine:
             dict.fromkeys([*runs, *(run for domain in domains for run in self._active[domain])])
         )
 
-    def note_rows(self, rows: Rows, change: NodeChange) -> list[Run]:
+    def note_rows(self, rows: Rows, change: NodeChange) -> list[DomainRun]:
         """Returns the runs that are affected by updated rows of the read model."""
         if change is NodeChange.MEASUREMENTS and not any(self._active.values()):
             return []
@@ -157,7 +157,7 @@ class Engine:
                 and self.roles.drives(domain)
             ):
                 behind = policies_behind(columns.values["standings"].values[standings_code])
-                runs += [Run(domain, *policy) for policy in behind]
+                runs += [DomainRun(domain, *policy) for policy in behind]
         return runs
 
     def refresh(self, limit: int) -> bool:
@@ -171,12 +171,12 @@ class Engine:
         live.update_now([self._changed.pop() for _ in range(min(limit, len(self._changed)))])
         return not self._changed
 
-    def is_needed(self, run: Run) -> bool:
+    def is_needed(self, run: DomainRun) -> bool:
         """Returns whether a run may have work to do. Unstaged policies and ended jobs normally have none."""
         return self._rollout_of(run) is not None
 
     def decide(
-        self, run: Run, origin: Origin, now_ms: int, unreachable: Collection[str] = ()
+        self, run: DomainRun, origin: Origin, now_ms: int, unreachable: Collection[str] = ()
     ) -> RolloutDecision | None:
         """Returns the next actions for a run, or None if the run has no work. Call `refresh` first.
 
@@ -229,7 +229,8 @@ class Engine:
 
         # Adopt a child's pause or abort in the same commit as the failure counts that caused it.
         adopts_stop = (
-            rollout.id is not None and marks.adopted(state, rollout.id, run.domain) is not None
+            rollout.id is not None
+            and marks.draft_adoption(state, rollout.id, run.domain) is not None
         )
         update = next_run(
             previous_record,
@@ -297,11 +298,11 @@ class Engine:
 
     def _stopped(
         self, facts: Facts, rollout: Rollout, stop: AutomaticStop, now_ms: int
-    ) -> marks.Draft | None:
+    ) -> marks.MarksDraft | None:
         if rollout.id is None:
             return None
         domain, principal = rollout.run.domain, f"controller:{self._controller}"
-        return marks.stopped(
+        return marks.draft_stop(
             facts, rollout.id, domain, **stop._asdict(), principal=principal, now_ms=now_ms
         )
 
@@ -311,16 +312,16 @@ class Engine:
         run, record, now_ms = rollout.run, update.record, proposal.wall_ms
         principal = f"controller:{self._controller}"
 
-        def write_marks(draft: marks.Draft | None) -> None:
+        def write_marks(draft: marks.MarksDraft | None) -> None:
             if draft is not None:
                 proposal.write(*draft[0], draft[1], principal=principal, unconfirmed=unconfirmed)
 
         if rollout.id is not None:
             if stop := update.stop:
                 write_marks(self._stopped(proposal, rollout, stop, now_ms))
-            write_marks(adopted := marks.adopted(proposal, rollout.id, run.domain))
+            write_marks(adopted := marks.draft_adoption(proposal, rollout.id, run.domain))
             if update.promotes and adopted is None:
-                write_marks(marks.promoted(proposal, rollout.id, now_ms))
+                write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
             if (stop or adopted) and run.is_owner and (stopped := read_rollout(proposal, run)):
                 state = record.state
                 set_state(record, stopped)
@@ -331,10 +332,10 @@ class Engine:
         if not unconfirmed and record != read_run_record(proposal, run, run.domain):
             proposal.write(*run.key_in(run.domain), record, principal=principal)
 
-    def _all_active(self) -> list[Run]:
+    def _all_active(self) -> list[DomainRun]:
         return [run for runs in self._active.values() for run in runs]
 
-    def _rollout_of(self, run: Run) -> Rollout | None:
+    def _rollout_of(self, run: DomainRun) -> Rollout | None:
         """Returns a run's rollout, or None if this controller has no work to do for the run."""
         state = self._state
         is_driven_here = self.roles.drives(run.domain) and state.authority.is_within(
@@ -364,10 +365,12 @@ class Engine:
             else None
         )
 
-    def _runs_reading(self, key: Key) -> Iterable[Run]:
+    def _runs_reading(self, key: Key) -> Iterable[DomainRun]:
         """Returns the runs that depend on a non-node key."""
         tree = self._state.authority
-        if key.aspect == aspects.ROLLOUT_RUN and (run := run_of(key.domain, key.subject)):
+        if key.aspect == aspects.ROLLOUT_RUN and (
+            run := parse_run_subject(key.domain, key.subject)
+        ):
             parent = (tree.path_of(run.domain) or ())[-2:-1]
             readers = (
                 tree.subtree_of(run.owner)
@@ -422,8 +425,8 @@ def _is_release_key(key: Key) -> bool:
     )
 
 
-def _describe_failure(state: FederationState, run: Run, node: str) -> str:
-    step = step_of(assignment_of(state, run.domain, f"nodes/{node}"), run.name) or Step()
+def _describe_failure(state: FederationState, run: DomainRun, node: str) -> str:
+    step = find_step(read_assignment(state, run.domain, f"nodes/{node}"), run.name) or Step()
     return ": ".join(filter(None, (f"{node} failed", step.reason)))
 
 

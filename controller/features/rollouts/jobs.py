@@ -13,7 +13,7 @@ from controller.fleet.commands.issuing import check_action
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revisions.approvals import approval_domains
-from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, job_of
+from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, read_job
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
@@ -50,7 +50,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
 
     def complete(self, resource: job_pb2.Job, facts: Facts, subject: str) -> None:
         """Adds the job's deadline and progress."""
-        if job := job_of(facts, resource.name):
+        if job := read_job(facts, resource.name):
             set_time(resource.expire_time, job.expire_ms)
         if status := rollout_message(facts, resource.name):
             resource.rollout.CopyFrom(status)

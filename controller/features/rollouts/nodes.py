@@ -17,9 +17,15 @@ from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES
 from controller.features.rollouts.rollout import Rollout, read_run_record, step_restrictions
 from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, is_reachable
 from controller.fleet.assignment import states as step_states
-from controller.fleet.assignment.record import Assignment, Step, in_progress, step_of
-from controller.fleet.assignment.rules import choose, id_of
-from controller.fleet.assignment.states import BROKEN, NO_VERDICT, UNAVAILABLE, UNSUCCESSFUL, State
+from controller.fleet.assignment.record import Assignment, Step, find_step, step_in_progress
+from controller.fleet.assignment.rules import choose_revision, id_or_empty
+from controller.fleet.assignment.states import (
+    BROKEN,
+    NO_VERDICT,
+    UNAVAILABLE,
+    UNSUCCESSFUL,
+    StepPhase,
+)
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
     check_levels,
@@ -28,7 +34,7 @@ from controller.fleet.desired.change_rules import (
 )
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.revisions.history import PolicyHistory, revision_of
+from controller.fleet.revisions.history import PolicyHistory, read_revision
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import Standing, Standings
@@ -45,8 +51,8 @@ CONDITION_RECHECK_MS: Final = 30_000
 _BY_ID, _BY_FILTERS = -1, -2
 
 #: The `NODE_STATES` entry that each step state is counted under.
-_STEP_STATES: Final = {int(state): state.name.lower() for state in State} | {
-    int(State.DRIFTED): "failed",
+_STEP_STATES: Final = {int(state): state.name.lower() for state in StepPhase} | {
+    int(StepPhase.DRIFTED): "failed",
     **dict.fromkeys(NO_VERDICT, "unchanged"),
 }
 
@@ -352,7 +358,9 @@ class RolloutNodes:
             )
             # The policy status is based on the last report, which an update in progress is about to invalidate.
             may_change = (
-                policy_status is None or policy_status.changes or in_progress(outline) is not None
+                policy_status is None
+                or policy_status.changes
+                or step_in_progress(outline) is not None
             )
             is_harmless = changes_nothing and not may_change
             return _classify_for_policy(
@@ -388,7 +396,7 @@ def _classify_for_policy(
     *,
     is_open: bool,
 ) -> NodeClass:
-    step, target = step_of(outline, history.name) or Step(), id_of(history.target)
+    step, target = find_step(outline, history.name) or Step(), id_or_empty(history.target)
     has_slot = step.state in UNAVAILABLE
     if policy_status is not None and policy_status.target != target:
         # The row is stale, or the node's domain has not approved this target.
@@ -396,17 +404,17 @@ def _classify_for_policy(
     if policy_status is None or policy_status.holds_target:
         return _classify_at_target(policy_status, step, target)
     is_broken = step.state in BROKEN
-    pinned = revision_of(facts, history, policy_status.pinned) if policy_status.pinned else None
+    pinned = read_revision(facts, history, policy_status.pinned) if policy_status.pinned else None
     is_aborted = pinned is not None and pinned.is_aborted
-    revision = choose(
+    revision = choose_revision(
         history,
         policy_status.pinned,
         is_pin_aborted=is_aborted,
         is_wave_open=is_open,
         needs_repair=is_broken,
     )
-    is_rollback = is_aborted and revision == id_of(history.stable)
-    is_busy = in_progress(outline) not in (None, step)
+    is_rollback = is_aborted and revision == id_or_empty(history.stable)
+    is_busy = step_in_progress(outline) not in (None, step)
     is_blocked = is_busy or (policy_status.blocker and (revision == target or not is_rollback))
     return NodeClass(
         "deferred" if is_blocked else "ready",
@@ -442,7 +450,7 @@ def _classify_at_target(policy_status: Standing | None, step: Step, target: str)
 def _classify_for_job(
     rollout: Rollout, outline: Assignment, *, is_selected: bool, is_open: bool
 ) -> NodeClass:
-    step = step_of(outline, rollout.run.name) or Step()
+    step = find_step(outline, rollout.run.name) or Step()
     # Compare deadlines to distinguish this job from a deleted job with the same name.
     has_started = (
         rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
@@ -453,7 +461,7 @@ def _classify_for_job(
         return NodeClass()
     has_slot = step.state in UNAVAILABLE
     return NodeClass(
-        "deferred" if in_progress(outline) else "ready",
+        "deferred" if step_in_progress(outline) else "ready",
         has_slot=has_slot,
         is_behind=True,
         changes=True,
@@ -461,7 +469,7 @@ def _classify_for_job(
         revision=rollout.target,
         needs_update=True,
         is_broken=step.state in BROKEN,
-        is_busy=in_progress(outline) is not None,
+        is_busy=step_in_progress(outline) is not None,
     )
 
 

@@ -11,7 +11,7 @@ from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import read_rollout, read_run_record
 from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.waves import Rows, is_reachable
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
@@ -41,12 +41,12 @@ def pending_rollouts(
     counts: Column = np.array([len(policies_behind(standings[code])) for code in codes], np.int32)[
         indexes
     ]
-    jobs: dict[Run, set[str]] = defaultdict(set)
+    jobs: dict[DomainRun, set[str]] = defaultdict(set)
     for code in np.unique(columns.column("domain", rows)):
         domain = columns.values["domain"].values[code]
         for owner in state.authority.path_of(domain) or ():
             for subject in state.subjects_of(owner, "jobs"):
-                jobs[Run(owner, owner, subject)].add(domain)
+                jobs[DomainRun(owner, owner, subject)].add(domain)
     for run, domains in jobs.items():
         if read_run_record(state, run, run.owner).state in _ENDED or not (
             rollout := read_rollout(state, run)

@@ -10,7 +10,7 @@ import numpy as np
 from controller.features.rollouts.verdict import wave_display_name, why_wave_unfinished
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
 from controller.fleet.desired.change_rules import inherited_constraints, inherited_freezes
-from controller.fleet.rollouts.strategy import budget_of, limits_of
+from controller.fleet.rollouts.strategy import disruption_budget, step_limits
 from controller.readmodel.filter import reads_inventory, rollout_filter
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
@@ -69,14 +69,16 @@ def plan_rollout(
     elif not is_ready[waves == 0].any():
         waves[is_ready.argmax()] = 0  # The rollout would pick a canary from a later wave.
 
-    node_times_s = snapshot.column("usual_update_s", rows) + limits_of(strategy).soak_ms / 1000
+    node_times_s = snapshot.column("usual_update_s", rows) + step_limits(strategy).soak_ms / 1000
     duration_s = 0.0
     for index, wave in enumerate([*strategy.waves, None]):
         in_wave = waves == index
         count, ready = int(in_wave.sum()), int(is_ready[in_wave].sum())
         plan.waves.add(name=wave.name if wave else "", ready=ready, deferred=count - ready)
         if count:
-            duration_s += float(node_times_s[in_wave].sum()) / min(budget_of(strategy), count)
+            duration_s += float(node_times_s[in_wave].sum()) / min(
+                disruption_budget(strategy), count
+            )
         if wave:
             best_case = RolloutWaveCounts(
                 succeeded=count, succeeded_domains=len(np.unique(domains[in_wave]))

@@ -27,7 +27,7 @@ from controller.features.rollouts.verdict import (
     wave_display_name,
     why_wave_unfinished,
 )
-from controller.fleet.rollouts.strategy import budget_of
+from controller.fleet.rollouts.strategy import disruption_budget
 from souverix.formatting import counted
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
@@ -136,7 +136,7 @@ def _why_starved(run: RolloutRun, rollout: Rollout) -> str:
             f"{', '.join(run.withholding_domains)}; raise maxUnavailable, or resume the rollout if "
             "that controller was replaced"
         )
-    if run.used >= budget_of(rollout.strategy) and count_nodes(
+    if run.used >= disruption_budget(rollout.strategy) and count_nodes(
         run.waves, "stuck", "silent", "deferred"
     ):
         return "the disruption budget is used up by nodes that are down; repair them or raise maxUnavailable"

@@ -19,12 +19,12 @@ from controller.features.rollouts.engine import Engine, RolloutDecision, affects
 from controller.features.rollouts.rollout import read_run_record
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.following import follow, needs_following
-from controller.fleet.assignment.record import Assignment, outline_of, write_assignment
+from controller.fleet.assignment.following import advance_steps, needs_tracking
+from controller.fleet.assignment.record import Assignment, serialize_outline, write_assignment
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import MIN_GRACE_INTERVALS
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
 from controller.replica.journal import Journal
@@ -72,7 +72,7 @@ _STEP_INPUTS: Final = (
 )
 
 
-class RolloutReconciler(Reconciler[Run | str]):
+class RolloutReconciler(Reconciler[DomainRun | str]):
     """Reconciles rollout runs, and the nodes ("nodes/{id}") that have active steps."""
 
     pause_s = 0.5
@@ -132,9 +132,9 @@ class RolloutReconciler(Reconciler[Run | str]):
     def _note_rows(self, rows: Rows, change: NodeChange) -> None:
         self.queue.add_all(self._engine.note_rows(rows, change))
 
-    async def reconcile(self, key: Run | str) -> ReconcileResult:
+    async def reconcile(self, key: DomainRun | str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        if isinstance(key, Run):
+        if isinstance(key, DomainRun):
             return await self._reconcile_run(key)
         if key == _LINKS:
             self._review_links()
@@ -145,7 +145,7 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     # Runs.
 
-    async def _reconcile_run(self, run: Run) -> ReconcileResult:
+    async def _reconcile_run(self, run: DomainRun) -> ReconcileResult:
         if self._engine.is_needed(run):
             while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
@@ -214,7 +214,7 @@ class RolloutReconciler(Reconciler[Run | str]):
             rows = np.flatnonzero(columns.in_domains({domain}))
             codes = columns.column("steps", rows)
             for code in np.unique(codes).tolist():
-                if code and needs_following(
+                if code and needs_tracking(
                     columns.values["steps"].values[code], self._assignments_in(domain)
                 ):
                     yield from columns.subjects(rows[codes == code])
@@ -232,7 +232,7 @@ class RolloutReconciler(Reconciler[Run | str]):
                 step.state != STEP_STATE_SUCCEEDED for step in record.steps
             ):
                 self.queue.add_all(subjects)
-            elif not needs_following(outline, self._assignments_in(domain)):
+            elif not needs_tracking(outline, self._assignments_in(domain)):
                 for subject in subjects:
                     del self._followed[subject]
 
@@ -245,11 +245,11 @@ class RolloutReconciler(Reconciler[Run | str]):
             self._assignments_in(domain),
             partial(self._was_just_heard, subject),
         )
-        record, is_changed, deadline_ms = follow(
+        record, is_changed, deadline_ms = advance_steps(
             self.state, domain, subject, wall_clock_ms(), has_recent_heartbeat, assignments
         )
-        outline = outline_of(record)
-        if deadline_ms or is_changed or needs_following(outline, assignments):
+        outline = serialize_outline(record)
+        if deadline_ms or is_changed or needs_tracking(outline, assignments):
             self._followed[subject] = domain, outline
         if not is_changed:
             return _requeue_delay_s(deadline_ms)
@@ -266,7 +266,9 @@ class RolloutReconciler(Reconciler[Run | str]):
             ):
                 save(proposal, domain, subject, deepcopy(record), self.principal)
             elif (current := find_node(proposal, subject)) and current.home.domain == domain:
-                refreshed = follow(proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat)
+                refreshed = advance_steps(
+                    proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat
+                )
                 if refreshed.is_changed:
                     save(proposal, domain, subject, refreshed.record, self.principal)
 

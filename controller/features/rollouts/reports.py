@@ -32,13 +32,13 @@ from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.evidence import reported_reason
-from controller.fleet.assignment.record import Step, assignment_of, in_progress, step_of
-from controller.fleet.assignment.report import report_of
-from controller.fleet.assignment.states import Observation
+from controller.fleet.assignment.record import Step, find_step, read_assignment, step_in_progress
+from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.assignment.states import StepObservation
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery
 from controller.fleet.desired.change_rules import check_levels
-from controller.fleet.rollouts.strategy import budget_of
+from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.domain import is_known_domain
 from controller.readmodel.column_types import NEVER
@@ -165,7 +165,7 @@ class _DomainReport(NamedTuple):
         yield rollout_pb2.RolloutDomain(
             domain=run.domain,
             parent="" if run.is_owner else parent,
-            granted=budget_of(self.rollout.strategy)
+            granted=disruption_budget(self.rollout.strategy)
             if run.is_owner
             else sum(account.granted for account in accounts),
             returned=sum(account.returned for account in accounts),
@@ -272,7 +272,7 @@ class _DomainReport(NamedTuple):
             reasons.append("the node has not reported its state yet")
         elif not is_reachable(snapshot, row)[0]:
             reasons.append("the node is not connected, or not in service")
-        active_step = in_progress(assignment_of(self.state, domain, f"nodes/{node}"))
+        active_step = step_in_progress(read_assignment(self.state, domain, f"nodes/{node}"))
         if active_step is not None and active_step.source != rollout.run.name:
             reasons.append(f"{active_step.source} is updating the node")
         if not reasons and rollout.strategy.condition:
@@ -281,10 +281,12 @@ class _DomainReport(NamedTuple):
 
     def _step_reason(self, node: rollout_pb2.RolloutNode) -> str:
         state, subject, detail = self.state, f"nodes/{node.node}", ""
-        step = step_of(assignment_of(state, node.domain, subject), self.rollout.run.name) or Step()
+        step = (
+            find_step(read_assignment(state, node.domain, subject), self.rollout.run.name) or Step()
+        )
         if node.state in ("updating", "silent"):
-            detail = reported_reason(step, report_of(state, node.domain, subject))
-        elif step.reason == Observation.NOT_DONE.value:
+            detail = reported_reason(step, read_latest_report(state, node.domain, subject))
+        elif step.reason == StepObservation.NOT_DONE.value:
             detail = get_delivery(
                 state, DeliveryTarget(node.domain, step.command_id, node.node)
             ).error_message

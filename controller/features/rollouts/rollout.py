@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from controller.fleet.assignment.rules import id_of
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import ConstraintLevel, inherited_constraints
 from controller.fleet.domain_rules import domains_requiring_approval
 from controller.fleet.facts import Facts, get_authority_table
-from controller.fleet.revisions.history import PolicyHistory, history_of, policy_of_key
+from controller.fleet.revisions.history import PolicyHistory, policy_for_key, read_policy_history
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from federation.events.identifiers import Key
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
@@ -22,7 +22,7 @@ from souverix.v1.rollout_pb2 import RolloutStrategy
 class Rollout:
     """The rollout of a policy or job, as the domain of `run` sees it."""
 
-    run: Run
+    run: DomainRun
     strategy: RolloutStrategy
     #: The ID of the current revision, or an empty string if none is approved.
     revision: str = ""
@@ -67,25 +67,25 @@ class Restrictions(NamedTuple):
     is_emergency: bool = False
 
 
-def read_rollout(facts: Facts, run: Run) -> Rollout | None:
+def read_rollout(facts: Facts, run: DomainRun) -> Rollout | None:
     """Returns a run's rollout, or None if the job does not exist or the policy has never existed."""
     if run.is_job:
-        job = jobs.job_of(facts, run.name, run.domain)
+        job = jobs.read_job(facts, run.name, run.domain)
         return _build_job_rollout(facts, run, job) if job else None
-    history = history_of(facts, run.owner, run.id, run.domain)
+    history = read_policy_history(facts, run.owner, run.id, run.domain)
     return _build_policy_rollout(facts, run, history) if history.latest else None
 
 
-def owner_run_for_key(key: Key) -> Run | None:
+def owner_run_for_key(key: Key) -> DomainRun | None:
     """Returns the owner domain's run for the policy or job that a key belongs to, or None for unrelated keys."""
-    if job := jobs.job_of_key(key):
-        return Run(job[0], job[0], f"jobs/{job[1]}")
-    if policy := policy_of_key(key):
-        return Run(policy[0], policy[0], f"policies/{policy[1]}")
+    if job := jobs.job_for_key(key):
+        return DomainRun(job[0], job[0], f"jobs/{job[1]}")
+    if policy := policy_for_key(key):
+        return DomainRun(policy[0], policy[0], f"policies/{policy[1]}")
     return None
 
 
-def read_run_record(facts: Facts, run: Run, domain: str) -> RolloutRun:
+def read_run_record(facts: Facts, run: DomainRun, domain: str) -> RolloutRun:
     """Returns a copy of a domain's record for the run's policy or job, which is empty if none was written."""
     return run.key_in(domain).read(facts) or RolloutRun()
 
@@ -94,14 +94,16 @@ def step_restrictions(facts: Facts, rollout: Rollout, *, is_rollback: bool = Fal
     """Returns the restrictions on a step to the target, or on a rollback to the stable revision."""
     domain, history = rollout.run.domain, rollout.history
     if job := rollout.job:
-        return Restrictions(jobs.levels_for(facts, job, domain), job.emergency is not None)
+        return Restrictions(jobs.job_constraints(facts, job, domain), job.emergency is not None)
     if history is None or history.target is None or is_rollback:
         return Restrictions(inherited_constraints(facts, domain))
     target = history.target
-    return Restrictions(gates.levels_for(facts, target, domain), target.emergency is not None)
+    return Restrictions(
+        gates.revision_constraints(facts, target, domain), target.emergency is not None
+    )
 
 
-def why_unapproved_downstream(facts: Facts, run: Run) -> str:
+def why_unapproved_downstream(facts: Facts, run: DomainRun) -> str:
     """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
     for domain in domains_requiring_approval(
         facts, get_authority_table(facts).subtree_of(run.domain)[1:]
@@ -111,7 +113,7 @@ def why_unapproved_downstream(facts: Facts, run: Run) -> str:
     return ""
 
 
-def _build_policy_rollout(facts: Facts, run: Run, history: PolicyHistory) -> Rollout:
+def _build_policy_rollout(facts: Facts, run: DomainRun, history: PolicyHistory) -> Rollout:
     current, target = history.current, history.target
     unapproved = gates.why_unapproved(facts, history)
     if current is None:
@@ -127,7 +129,7 @@ def _build_policy_rollout(facts: Facts, run: Run, history: PolicyHistory) -> Rol
         run,
         history.strategy,
         revision=current.id,
-        target=id_of(target),
+        target=id_or_empty(target),
         id=current.rollout,
         is_staged=history.is_staged,
         is_stable=target is None or target.is_stable,
@@ -141,7 +143,7 @@ def _build_policy_rollout(facts: Facts, run: Run, history: PolicyHistory) -> Rol
     )
 
 
-def _build_job_rollout(facts: Facts, run: Run, job: jobs.Job) -> Rollout:
+def _build_job_rollout(facts: Facts, run: DomainRun, job: jobs.Job) -> Rollout:
     return Rollout(
         run,
         job.spec.strategy,

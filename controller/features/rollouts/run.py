@@ -35,9 +35,9 @@ from controller.features.rollouts.rollout import (
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.facts import summarize_names
-from controller.fleet.rollouts.gates import why_changed, why_missing
-from controller.fleet.rollouts.runs import Run
-from controller.fleet.rollouts.strategy import aborts_on_failure, budget_of
+from controller.fleet.rollouts.gates import why_release_changed, why_release_missing
+from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
 from federation.events.identifiers import Origin
 from federation.state.names import domains_with_collision
 from federation.state.state import FederationState
@@ -154,7 +154,7 @@ def read_tree_view(
         retired=tree.retired,
         is_unseen=_is_hidden_by_collision(state, run),
         blocker=_find_blocker(state, rollout) if run.is_owner else "",
-        changed_release=why_changed(state, target) if target else "",
+        changed_release=why_release_changed(state, target) if target else "",
     )
 
 
@@ -308,7 +308,7 @@ def _update_slot_accounts(
         run,
         parent,
         children,
-        budget=budget_of(rollout.strategy),
+        budget=disruption_budget(rollout.strategy),
         used=local_nodes.used,
         demand=local_nodes.demand,
     )
@@ -354,7 +354,7 @@ def _update_owner_fields(
     return promotes
 
 
-def _is_hidden_by_collision(state: FederationState, run: Run) -> bool:
+def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:
     """Returns whether a domain ID collision hides the run's domain from a controller that grants its slots."""
     tree = state.authority
     return any(
@@ -385,6 +385,6 @@ def _find_blocker(state: FederationState, rollout: Rollout) -> str:
             if any(state.subjects_of(descendant, "artifacts"))
         )
         for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
-            if reason := why_missing(state, target, domain):
+            if reason := why_release_missing(state, target, domain):
                 return reason
     return why_unapproved_downstream(state, run)

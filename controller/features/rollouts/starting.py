@@ -8,16 +8,16 @@ from typing import Final
 from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import step_of, write_assignment
+from controller.fleet.assignment.record import find_step, write_assignment
 from controller.fleet.assignment.states import BROKEN, UNAVAILABLE
-from controller.fleet.assignment.stepping import Started, start_job_step, start_step
+from controller.fleet.assignment.stepping import StartResult, start_job_step, start_step
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import command_subject
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.jobs import Job
-from controller.fleet.rollouts.strategy import limits_of
+from controller.fleet.rollouts.strategy import step_limits
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
 from federation.writes.proposal import Proposal
@@ -43,7 +43,7 @@ def start_policy_steps(
         if proposal.full or not _is_eligible(proposal, domain, start):
             continue
         node = assignments.of(f"nodes/{start.node}")
-        last_step = step_of(node.record, rollout.run.name)
+        last_step = find_step(node.record, rollout.run.name)
         if start.kind.is_broken and not (last_step and last_step.state in BROKEN):
             continue  # The node has recovered, so it may have to wait for its wave.
         if start.needs_slot:
@@ -57,7 +57,7 @@ def start_policy_steps(
             has_free_slot=start.needs_slot,
             now_ms=proposal.wall_ms,
         )
-        if result is not Started.NOTHING:
+        if result is not StartResult.NOTHING:
             write_assignment(
                 proposal, domain, node.subject, node.record, principal, unconfirmed=unconfirmed
             )
@@ -93,14 +93,14 @@ def start_job_steps(
             expire_ms=job.expire_ms,
             now_ms=now_ms,
         )
-        if result is not Started.NOTHING:
+        if result is not StartResult.NOTHING:
             write_assignment(proposal, domain, node.subject, node.record, principal)
-        if result in (Started.TOOK_SLOT, Started.KEPT_SLOT):
+        if result in (StartResult.TOOK_SLOT, StartResult.KEPT_SLOT):
             nodes.append(start.node)
     if not nodes:
         return
     links = (LINK_STATE.read(proposal, domain, f"nodes/{node_id}") for node_id in nodes)
-    ttl_ms = limits_of(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
+    ttl_ms = step_limits(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
     command = facts_pb2.CommandFact(
         command_id=command_id,
         action=job.spec.action,

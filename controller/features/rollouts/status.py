@@ -20,11 +20,11 @@ from controller.features.rollouts.rollout import (
 from controller.features.rollouts.run import mark_unreachable
 from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import why_unsafe
-from controller.fleet.assignment.rules import id_of
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.revisions.history import Revision
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS, Run
-from controller.fleet.rollouts.strategy import budget_of
+from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
+from controller.fleet.rollouts.strategy import disruption_budget
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1.facts_pb2 import RolloutRun
@@ -33,13 +33,13 @@ from souverix.v1 import rollout_pb2
 _NOT_PROCESSED: Final = "the master-of-record has not processed the latest change yet"
 
 
-def parse_run_name(name: str) -> Run:
+def parse_run_name(name: str) -> DomainRun:
     """Parses the resource name of a policy, job or share into a run. Raises `InvalidField`."""
     match name.split("/"):
         case ["domains", domain, collection, last] if collection in RUN_COLLECTIONS:
             owner, source_id = last.split(".", 1) if "." in last else (domain, last)
             if all(map(is_valid_id, (domain, owner, source_id))):
-                return Run(domain, owner, f"{collection}/{source_id}")
+                return DomainRun(domain, owner, f"{collection}/{source_id}")
     raise InvalidField(
         "name", 'must be "domains/{domain}/policies/{id}" or "domains/{domain}/jobs/{id}"'
     )
@@ -51,7 +51,7 @@ def rollout_message(facts: Facts, name: str) -> rollout_pb2.Rollout | None:
 
 
 def build_rollout_status(
-    facts: Facts, run: Run, *, is_unreachable: bool = False
+    facts: Facts, run: DomainRun, *, is_unreachable: bool = False
 ) -> rollout_pb2.Rollout | None:
     """Returns the status of a rollout, or of its share in `run.domain`, or None if there is no such rollout or share.
 
@@ -81,7 +81,7 @@ def _build_owner_status(facts: Facts, rollout: Rollout) -> rollout_pb2.Rollout:
         not (approval_blocker or rollout.is_staged),
     )
     if status.HasField("strategy"):
-        status.budget, status.used = budget_of(rollout.strategy), owner_record.used
+        status.budget, status.used = disruption_budget(rollout.strategy), owner_record.used
     if rollout.is_staged and rollout.is_counted_in(owner_record):
         status.waves.extend(owner_record.waves)
         status.released_waves = owner_record.released_waves
@@ -161,7 +161,7 @@ def _build_base_status(rollout: Rollout) -> rollout_pb2.Rollout:
         status.summary = (job.spec.action.WhichOneof("action") or "").replace("_", "-")
     if history and latest:
         status.revision, status.summary = latest.id, _summarize_revision(latest)
-        status.stable_revision, status.target_revision = id_of(history.stable), rollout.target
+        status.stable_revision, status.target_revision = id_or_empty(history.stable), rollout.target
     if (source := job or latest) and source.marks.approval:
         status.approver = source.marks.approval.approver
     return status

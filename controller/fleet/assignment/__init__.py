@@ -1,9 +1,10 @@
-"""Assigns policy revisions to nodes (decision 143).
+"""Assigns policy revisions to nodes.
 
-Policies and overrides decide what a node should run. An assignment records how far the node has got: it pins one
-revision of each policy, and the node is sent the merge of its pins and its override.
+Policies and overrides declare a node's desired state. An *assignment* records how much of it has been rolled out to the
+node: it *pins* one revision of each policy, and the node receives the merge of its pinned revisions and its override. A
+*step* is the update of one node by a policy revision or a job. A policy is *staged* if it has a rollout strategy.
 
-- `record` reads and writes the per-node fact, and `assigned` computes the node's spec from it.
+- `record` reads and writes the per-node record, and `assigned` computes the node's spec from it.
 - `guard` withholds components that are unsafe to deliver.
 - `rules` chooses a node's next revision, and `stepping` pins it.
 - `following` advances a step through its `states`, based on the `evidence` in the node's `report`.

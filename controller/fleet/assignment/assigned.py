@@ -1,7 +1,7 @@
-"""Computes a node's spec from its pins, and what changing one pin would do.
+"""Computes a node's spec from its pinned revisions, and the effect of changing a pin.
 
-A node without a pin for a policy holds the policy's baseline: its latest unstaged revision, if any. A pin that is older
-than the baseline is ignored. Unstaged policies therefore need no write per node.
+A node without a pin for a policy is assigned the policy's baseline: its latest unstaged revision, if any. A pin that is
+older than the baseline is ignored. Unstaged policies therefore need no per-node writes.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ from collections.abc import Iterable, Mapping
 from functools import cache, cached_property
 
 from controller.fleet.assignment.evidence import is_down
-from controller.fleet.assignment.guard import OVERRIDE, Rendered, render
+from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render
 from controller.fleet.assignment.record import (
     ON_TRACK,
-    assignment_of,
+    find_step,
     is_in_transit,
-    owner_of,
-    step_of,
+    owner_domain,
+    read_assignment,
 )
-from controller.fleet.assignment.report import Report, report_of
-from controller.fleet.assignment.rules import id_of
-from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL, State
+from controller.fleet.assignment.report import LatestReport, read_latest_report
+from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL, StepPhase
 from controller.fleet.desired.effective import (
     EffectiveState,
     NodeDeclaration,
@@ -36,7 +36,12 @@ from controller.fleet.documents import value_at
 from controller.fleet.domain_rules import effective_drift_correction, path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
 from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
+from controller.fleet.revisions.history import (
+    Revision,
+    histories_on_path,
+    parse_generation,
+    read_revision,
+)
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
@@ -48,7 +53,8 @@ from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
 class Assignments:
     """Reads the assignments of one domain's nodes.
 
-    An instance caches what the nodes share. Create a new one when a policy, an artifact or a domain changes.
+    An instance caches data that is shared between nodes. Create a new instance when a policy, artifact or domain
+    changes.
     """
 
     def __init__(
@@ -57,9 +63,11 @@ class Assignments:
         self.facts, self.domain = facts, domain
         self.supply_policy = supply_policy or AdmissionPolicy(facts, 0)
         #: The policies on the domain's path by resource name, from the root down, including deleted ones.
-        self.histories = {each.name: each for each in histories_along(facts, domain)}
+        self.histories = {history.name: history for history in histories_on_path(facts, domain)}
         #: The policies whose revision can differ between nodes.
-        self.staged = {name: each for name, each in self.histories.items() if each.is_staged}
+        self.staged = {
+            name: history for name, history in self.histories.items() if history.is_staged
+        }
         self._policies: dict[frozenset[tuple[str, str]], list[PolicyAtRevision]] = {}
         self._merged: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
 
@@ -70,7 +78,7 @@ class Assignments:
     def revision(self, policy: str, revision_id: str) -> Revision | None:
         """Returns a revision of a policy, or None if the ID is empty or unknown."""
         history = self.histories.get(policy)
-        return revision_of(self.facts, history, revision_id) if history and revision_id else None
+        return read_revision(self.facts, history, revision_id) if history and revision_id else None
 
     def is_awaited(self, policy: str, revision_id: str) -> bool:
         """Returns whether a revision has yet to be replicated to this controller.
@@ -81,8 +89,8 @@ class Assignments:
             return False
         history = self.histories.get(policy)
         if history is None or history.latest is None:
-            return owner_of(policy) in path_to(self.facts, self.domain)
-        return history.latest.generation < generation_of(revision_id)
+            return owner_domain(policy) in path_to(self.facts, self.domain)
+        return history.latest.generation < parse_generation(revision_id)
 
     def merge(self, node: NodeDeclaration, pins: Mapping[str, str]) -> EffectiveState:
         """Merges a node's override with the revisions in `pins`, and with the current revision of other policies.
@@ -97,7 +105,7 @@ class Assignments:
         policies = node.select(self._policies[pins_key])
         if node.override.ByteSize():
             return node.merge(policies, self.supply_policy)
-        key = tuple((each.domain, each.policy, each.revision) for each in policies)
+        key = tuple((policy.domain, policy.policy, policy.revision) for policy in policies)
         if key not in self._merged:
             self._merged[key] = node.merge(policies, self.supply_policy)
         return self._merged[key]
@@ -109,10 +117,10 @@ class AssignedNode:
     def __init__(self, assignments: Assignments, subject: str) -> None:
         self.assignments, self.subject = assignments, subject
         self.facts, self.domain = assignments.facts, assignments.domain
-        #: A copy of the fact, which the caller may modify and write.
-        self.record = assignment_of(self.facts, self.domain, subject)
+        #: A copy of the stored assignment, which the caller may modify and write.
+        self.record = read_assignment(self.facts, self.domain, subject)
         self._merged: dict[tuple[str, ...], EffectiveState] = {}
-        #: The revision of each staged policy, by serialized `record`.
+        #: Caches the assigned revision of each staged policy, keyed by the serialized `record`.
         self._pins: dict[bytes, dict[str, str]] = {}
 
     @cached_property
@@ -121,18 +129,18 @@ class AssignedNode:
         return node_declaration(self.facts, self.domain, self.subject)
 
     @cached_property
-    def report(self) -> Report:
+    def report(self) -> LatestReport:
         """The node's latest report."""
-        return report_of(self.facts, self.domain, self.subject)
+        return read_latest_report(self.facts, self.domain, self.subject)
 
     # Pins.
 
     def pinned(self, policy: str) -> str:
-        """Returns the revision of a policy that the node holds."""
+        """Returns the ID of the policy revision that is assigned to the node."""
         history = self.assignments.histories[policy]
         pin, baseline = self.record.pins.get(policy, ""), history.baseline
         if not (pin and history.is_staged):
-            return id_of(baseline)
+            return id_or_empty(baseline)
         revision = self.assignments.revision(policy, pin)
         return (
             baseline.id if baseline and revision and history.is_older(revision, baseline) else pin
@@ -140,39 +148,54 @@ class AssignedNode:
 
     def pin(self, policy: str, revision: str) -> None:
         """Pins a revision in `record`. No pin is stored if the baseline has the same effect."""
-        baseline = id_of(self.assignments.histories[policy].baseline)
+        baseline = id_or_empty(self.assignments.histories[policy].baseline)
         if self._is_equivalent(policy, revision, baseline):
             self.record.pins.pop(policy, None)
         else:
             self.record.pins[policy] = revision
 
     def is_selected_by(self, policy: str, revision: str) -> bool:
-        """Returns whether a revision selects the node. An unknown revision is assumed to."""
-        found = self.assignments.revision(policy, revision)
-        if found is None:
+        """Returns whether a revision selects the node. Returns True for an unknown revision."""
+        stored_revision = self.assignments.revision(policy, revision)
+        if stored_revision is None:
             return bool(revision)
         node = self.declaration
-        is_match = found.policy == node.override.policy or node.matches(found.spec)
-        return is_match and not found.is_deletion
+        is_match = stored_revision.policy == node.override.policy or node.matches(
+            stored_revision.spec
+        )
+        return is_match and not stored_revision.is_deletion
 
     def holds(self, policy: str, revision: str) -> bool:
-        """Returns whether the node needs no step to reach a revision."""
+        """Returns whether `revision` is assigned to the node, or neither it nor the assigned revision selects
+        the node.
+        """
         return self._is_equivalent(policy, revision, self.pinned(policy))
 
     def behind(self) -> list[str]:
-        """Returns the policies whose current revision the node does not hold."""
+        """Returns the policies whose current revision is not yet assigned to the node."""
         staged = self.assignments.staged
-        return [name for name, each in staged.items() if not self.holds(name, id_of(each.current))]
+        return [
+            name
+            for name, history in staged.items()
+            if not self.holds(name, id_or_empty(history.current))
+        ]
 
-    def _is_equivalent(self, policy: str, one: str, other: str) -> bool:
-        return one == other or not any(self.is_selected_by(policy, each) for each in (one, other))
+    def _is_equivalent(self, policy: str, first: str, second: str) -> bool:
+        return first == second or not any(
+            self.is_selected_by(policy, revision) for revision in (first, second)
+        )
 
     # The spec.
 
     @property
     def desired(self) -> EffectiveState:
         """The merge of the current revisions and the override."""
-        return self._merge({name: id_of(e.current) for name, e in self.assignments.staged.items()})
+        return self._merge(
+            {
+                name: id_or_empty(history.current)
+                for name, history in self.assignments.staged.items()
+            }
+        )
 
     @property
     def effective(self) -> EffectiveState:
@@ -180,11 +203,11 @@ class AssignedNode:
         return self._merge({})
 
     @property
-    def rendered(self) -> Rendered:
+    def rendered(self) -> RenderedSpec:
         """The spec to deliver."""
         return self._render(self.effective)
 
-    def render_with(self, policy: str, revision: str) -> Rendered:
+    def render_with(self, policy: str, revision: str) -> RenderedSpec:
         """Returns the spec that the node would have with another revision of one policy."""
         return self._render(self._merge({policy: revision}))
 
@@ -193,11 +216,11 @@ class AssignedNode:
         """Why this controller cannot compute the node's spec, or an empty string."""
         for policy in self.assignments.staged:
             if (pin := self.pinned(policy)) and self.assignments.revision(policy, pin) is None:
-                return _not_received(policy, pin)
+                return _missing_revision_message(policy, pin)
         return self._why_waiting()
 
     def releases(self) -> set[tuple[str, str]]:
-        """Returns the component and version of each release in the present and the previous assignment."""
+        """Returns the component and version of each release in the current and previous assignments."""
         steps = (step for step in self.record.steps if step.source in self.assignments.staged)
         previous = (self._merge({step.source: step.previous_revision}) for step in steps)
         return {
@@ -215,7 +238,7 @@ class AssignedNode:
             self._merged[key] = self.assignments.merge(self.declaration, pins)
         return self._merged[key]
 
-    def _render(self, effective: EffectiveState) -> Rendered:
+    def _render(self, effective: EffectiveState) -> RenderedSpec:
         return render(effective, self.report.actual, self.assignments.supply_policy, self.domain)
 
     def _why_waiting(self) -> str:
@@ -224,19 +247,21 @@ class AssignedNode:
             return "the node has moved, and its assignment has not been replicated yet"
         for policy, revision in sorted((*record.pins.items(), *record.required_revisions.items())):
             if self.assignments.is_awaited(policy, revision):
-                return _not_received(policy, revision)
+                return _missing_revision_message(policy, revision)
         return ""
 
     # Steps.
 
-    def expected(self, rendered: Rendered, names: Iterable[str]) -> list[StepComponent]:
-        """Returns what the node will report for the named components of a spec, omitting those it will not apply."""
+    def expected(self, rendered: RenderedSpec, names: Iterable[str]) -> list[StepComponent]:
+        """Returns the expected state of the named components in a spec, omitting components that the node
+        cannot apply.
+        """
         specs = rendered.components
         expected = (self.report.expectation(name, specs[name]) for name in names if name in specs)
-        return [each for each in expected if each is not None]
+        return [component for component in expected if component is not None]
 
     def runs(self, expected: StepComponent) -> bool:
-        """Returns whether the node reports a component as expected, and with the content of its release."""
+        """Returns whether a component's reported state matches `expected`, including the release's content digest."""
         if not self.report.has([expected]):
             return False
         installed = to_installed_component(self.report.state_of(expected.name))
@@ -253,38 +278,43 @@ class AssignedNode:
     def changes(
         self, policy: str, revision: str, in_flight: Iterable[str] = ()
     ) -> list[StepComponent]:
-        """Returns the components that a step to a revision would update. If there are none, the step needs no slot.
+        """Returns the components that a step to `revision` would update. If there are none, the step needs no slot.
 
-        A component that already runs as specified is not updated. That can only be trusted if the component is neither
-        broken nor `in_flight`, which means that a step is updating it now.
+        A component whose reported state already matches is skipped, unless that report is unreliable because the
+        component is broken or is being updated. `in_flight` lists the components that are being updated.
         """
         names = self.differing(policy, revision) | self._retried(policy, revision)
-        if revision != id_of(self.assignments.histories[policy].baseline):
+        if revision != id_or_empty(self.assignments.histories[policy].baseline):
             names |= self.undelivered(policy, self._merge({policy: revision}))
         if not names:
             return []
-        unsettled = set(in_flight)
-        names |= unsettled
-        last = step_of(self.record, policy)
-        if last is not None and last.state not in ON_TRACK:
-            # The components of a step roll back together, so fixing one must deliver the others again.
-            names.update(each.name for each in last.components)
+        unreliable_names = set(in_flight)
+        names |= unreliable_names
+        last_step = find_step(self.record, policy)
+        if last_step is not None and last_step.state not in ON_TRACK:
+            # A step's components roll back together, so a fix for one component must redeliver the others.
+            names.update(component.name for component in last_step.components)
         for step in self.record.steps:
             if step.state in BROKEN:
-                group = {each.name for each in step.components}
-                unsettled |= group
-                # The same applies to another policy's step, if this one changes everything that it took down.
-                down = {name for name in group if is_down(self.report, name)}
-                if down and down <= self.differing(policy, revision):
-                    names |= group
+                step_names = {component.name for component in step.components}
+                unreliable_names |= step_names
+                # Also redeliver the components of another policy's step, if this revision changes all that are down.
+                down_names = {name for name in step_names if is_down(self.report, name)}
+                if down_names and down_names <= self.differing(policy, revision):
+                    names |= step_names
         expected = self.expected(self.render_with(policy, revision), sorted(names))
-        return [each for each in expected if each.name in unsettled or not self.runs(each)]
+        return [
+            component
+            for component in expected
+            if component.name in unreliable_names or not self.runs(component)
+        ]
 
     def undelivered(self, policy: str, after: EffectiveState) -> set[str]:
         """Returns the components that a policy's first staged step must deliver even if `after` does not change them.
 
-        Without drift correction, a node may never have received the unstaged revision that it holds. An overridden node
-        is skipped, because it would pass as a canary without having tested the policy's values.
+        Without drift correction, a node may never have received the unstaged revision that is assigned to it. A node
+        that overrides the policy is skipped, because it would pass as a canary without having tested the policy's
+        values.
         """
         history = self.assignments.histories.get(policy)
         if (
@@ -292,11 +322,14 @@ class AssignedNode:
             or history.baseline is None
             or self.pinned(policy) != history.baseline.id
             or effective_drift_correction(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
-            or _Outcome(after, guarded={}).overriding_source(policy)
+            or _MergeResult(after, guarded={}).overriding_source(policy)
         ):
             return set()
         return {
-            name for each in after.policies if each.name == policy for name in each.spec.components
+            name
+            for selected in after.policies
+            if selected.name == policy
+            for name in selected.spec.components
         }
 
     def why_blocked(self, policy: str, revision: str) -> str:
@@ -316,96 +349,118 @@ class AssignedNode:
         return describe_exposed_purge(before, after, {policy}).replace(self.subject, OVERRIDE)
 
     def failed_components(self) -> dict[str, str]:
-        """Returns the components that have not recovered from a failed step, each with the policy at fault, if any."""
+        """Maps each component that has not recovered from a failed step to the responsible policy, or to an empty
+        string.
+        """
         failed: dict[str, str] = {}
         for step in self.record.steps:
-            names = [each.name for each in step.components]
+            names = [component.name for component in step.components]
             if step.state in BROKEN:
                 failed |= dict.fromkeys(names, step.source)
-            elif step.state == State.EXCUSED.value:
+            elif step.state == StepPhase.EXCUSED.value:
                 failed = dict.fromkeys(names, "") | failed
             elif step.state in UNSUCCESSFUL:
                 expected = self.expected(self.rendered, names)
-                failed |= {each.name: step.source for each in expected if not self.runs(each)}
+                failed |= {
+                    component.name: step.source
+                    for component in expected
+                    if not self.runs(component)
+                }
         return failed
 
     def _retried(self, policy: str, revision: str) -> set[str]:
-        """Returns a revision's components if the rollout was retried since the node's pin, or if that pin is lost."""
+        """Returns the components to redeliver because the rollout was retried or the node's pinned revision
+        was lost.
+        """
         history, pinned = self.assignments.histories[policy], self.pinned(policy)
-        old, new = (self.assignments.revision(policy, each) for each in (pinned, revision))
+        old, new = (
+            self.assignments.revision(policy, revision_id) for revision_id in (pinned, revision)
+        )
         if new is None or not pinned or not self.is_selected_by(policy, revision):
             return set()
         is_retried = old is None or any(
-            each.is_retry and history.is_older(old, each) and not history.is_older(new, each)
-            for each in history.revisions
+            candidate.is_retry
+            and history.is_older(old, candidate)
+            and not history.is_older(new, candidate)
+            for candidate in history.revisions
         )
         if not is_retried:
             return set()
         failed = {name for name, source in self.failed_components().items() if source == policy}
-        # Another component whose values all come from other sources would prove nothing as a canary.
+        # Skip healthy components that take no values from this policy, because updating them would not test it.
         after = self._merge({policy: revision})
         supplied = {
             field.component
             for field, values in after.contributions.items()
             if field.component
             and any(
-                each.source == policy
-                for each in (values[-1], *winning_contributions(values).values())
+                contribution.source == policy
+                for contribution in (values[-1], *winning_contributions(values).values())
             )
         }
-        # Neither would an update to a version that overrides the revision's own.
-        own = get_declared_versions(new.spec)
+        # For the same reason, skip components that would be updated to a version from an overriding source.
+        declared_versions = get_declared_versions(new.spec)
         overridden = {
             field.component
             for field, version in get_declared_versions(after.desired).items()
-            if field in own
-            and version not in (own[field], self.report.state_of(field.component).version)
+            if field in declared_versions
+            and version
+            not in (declared_versions[field], self.report.state_of(field.component).version)
         }
         return failed | (supplied - overridden)
 
-    # Standings.
+    # Policy status.
 
     def standings(self) -> bytes:
-        """Returns the node's serialized `Standings`, from which rollouts count nodes without reading them."""
+        """Serializes the node's status for each staged policy. The read model stores it, so rollouts can count nodes
+        cheaply.
+        """
         if not self.assignments.staged:
             return b""
         standings, failed = Standings(), self.failed_components()
-        assigned = _Outcome(self.effective, self.rendered.guarded)
+        assigned = _MergeResult(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
-            revisions = (self.pinned(policy), id_of(history.current), id_of(history.stable))
-            if any(self.is_selected_by(policy, each) for each in revisions):
+            revisions = (
+                self.pinned(policy),
+                id_or_empty(history.current),
+                id_or_empty(history.stable),
+            )
+            if any(self.is_selected_by(policy, revision) for revision in revisions):
                 standings.policies[policy].CopyFrom(self._standing(policy, assigned, failed))
         return standings.SerializeToString(deterministic=True)
 
-    def _standing(self, policy: str, assigned: _Outcome, failed: Iterable[str]) -> Standing:
+    def _standing(self, policy: str, assigned: _MergeResult, failed: Iterable[str]) -> Standing:
         history, pinned = self.assignments.histories[policy], self.pinned(policy)
-        own, target = self.assignments.revision(policy, pinned), id_of(history.target)
-        standing = Standing(pinned=pinned, target=target, holds_target=self.holds(policy, target))
-        if not standing.holds_target:
-            standing.changes = bool(self.changes(policy, target))
-            standing.blocker = self.why_blocked(policy, target)
-        if own is not None and own.is_aborted:
-            standing.stable_changes = bool(self.changes(policy, id_of(history.stable)))
+        pinned_revision, target = (
+            self.assignments.revision(policy, pinned),
+            id_or_empty(history.target),
+        )
+        status = Standing(pinned=pinned, target=target, holds_target=self.holds(policy, target))
+        if not status.holds_target:
+            status.changes = bool(self.changes(policy, target))
+            status.blocker = self.why_blocked(policy, target)
+        if pinned_revision is not None and pinned_revision.is_aborted:
+            status.stable_changes = bool(self.changes(policy, id_or_empty(history.stable)))
         if history.target is not None and self.is_selected_by(policy, target):
             outcome, declared = assigned, history.target.spec.components
             if pinned != target:
                 effective = self._merge({policy: target})
-                outcome = _Outcome(effective, self._render(effective).guarded)
-            standing.guarded = next(
-                (why for name, why in outcome.guarded.items() if name in declared), ""
+                outcome = _MergeResult(effective, self._render(effective).guarded)
+            status.guarded = next(
+                (reason for name, reason in outcome.guarded.items() if name in declared), ""
             )
-            standing.has_failed = any(name in declared for name in failed)
+            status.has_failed = any(name in declared for name in failed)
             source = outcome.overriding_source(policy)
-            standing.overridden_by = OVERRIDE if source == self.subject else source
-        return standing
+            status.overridden_by = OVERRIDE if source == self.subject else source
+        return status
 
 
-class _Outcome:
-    """The result of one set of pins, indexed once for all of the node's policies."""
+class _MergeResult:
+    """The merged state for one set of pins, indexed for lookups by policy."""
 
     def __init__(self, effective: EffectiveState, guarded: Mapping[str, str]) -> None:
         self._effective, self.guarded = effective, guarded
-        self._specs = {each.name: each.spec for each in effective.policies}
+        self._specs = {policy.name: policy.spec for policy in effective.policies}
         self._deciding = cache(
             lambda field, keys: winning_contributions(effective.contributions[field], keys)
         )
@@ -417,27 +472,33 @@ class _Outcome:
             if not field.component or (policy, field) in effective.held_back:
                 continue
             contributions = effective.contributions.get(field, ())
-            own = next((each for each in contributions if each.source == policy), None)
-            if own is None:  # Another source removes the component, or prevents its removal.
+            policy_contribution = next(
+                (contribution for contribution in contributions if contribution.source == policy),
+                None,
+            )
+            if (
+                policy_contribution is None
+            ):  # Another source removes the component, or prevents its removal.
                 related = (
                     c for f, c in effective.contributions.items() if f.component == field.component
                 )
-                return next((each[-1].source for each in related), "")
+                return next((values[-1].source for values in related), "")
             merged = getattr(field.holder_in(effective.desired), field.name)
-            if own is contributions[-1] or own.value == merged:
+            if policy_contribution is contributions[-1] or policy_contribution.value == merged:
                 continue
-            for keys in own.key_paths():
-                if not keys or value_at(merged, keys) != value_at(own.value, keys):
+            for keys in policy_contribution.key_paths():
+                if not keys or value_at(merged, keys) != value_at(policy_contribution.value, keys):
                     sources: set[str] = {
-                        each.source for each in self._deciding(field, keys).values()
+                        contribution.source for contribution in self._deciding(field, keys).values()
                     }
                     if others := sources - {policy}:
                         return min(others)
         return ""
 
 
-def _not_received(policy: str, revision: str) -> str:
+def _missing_revision_message(policy: str, revision: str) -> str:
     return (
-        f"this controller has not received revision {revision} of {policy}; if it was lost in a restore or a "
-        f"revocation, edit or retry the policy until it has revision number {generation_of(revision)}"
+        f"this controller has not received revision {revision} of {policy}; if the revision was lost "
+        "in a restore or a revocation, edit or retry the policy until it reaches revision number "
+        f"{parse_generation(revision)}"
     )

@@ -1,6 +1,6 @@
-"""Builds the spec that a node is sent, in a command or as the state that it maintains.
+"""Builds the spec that is sent to a node, either in a command or as the state that the node maintains.
 
-Only the node's assigned state is ever delivered, and only after it has passed the guard.
+Only the node's assigned state is ever delivered, and only after it has passed the safety checks in `guard.py`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
-from controller.fleet.assignment.following import limits_for, specs_of
+from controller.fleet.assignment.following import comparable_specs, limits_for
 from controller.fleet.assignment.record import Step, open_steps
-from controller.fleet.assignment.report import report_of
-from controller.fleet.assignment.resolution import resolved_release
-from controller.fleet.assignment.states import State
+from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.assignment.resolution import resolve_node_release
+from controller.fleet.assignment.states import StepPhase
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.desired.change_rules import (
     ChangeVerdict,
@@ -44,24 +44,24 @@ from souverix.versions import is_downgrade
 #: How often to recheck conditions that do not depend on the time, such as a node's battery charge.
 RECHECK_MS = 60_000
 
-_NOTHING = action_pb2.ResolvedConfig()
+_EMPTY_CONFIG = action_pb2.ResolvedConfig()
 
 
 class MaintainedState(NamedTuple):
-    """The state that a node maintains by itself, without a command."""
+    """The state that a node maintains automatically, without a command."""
 
-    #: Empty: the node must not start any change.
+    #: The spec to apply. If it is empty, the node must not start any change.
     apply: action_pb2.ResolvedConfig
-    #: When to recompute the state, in milliseconds since the epoch. None: only when a fact changes.
+    #: When to recompute the state, in milliseconds since the epoch, or None if the state does not depend on the time.
     until_ms: int | None = None
     #: Whether to recompute the state after the node's next report.
     awaits_report: bool = False
-    #: What the node can prefetch while it waits for its maintenance window, from `DesiredStates.upcoming`.
+    #: The releases that the node can prefetch while it waits for its maintenance window. See `DesiredStates.upcoming`.
     upcoming: bytes = b""
 
 
-class _Domain(NamedTuple):
-    """What the nodes of a domain share."""
+class _DomainCache(NamedTuple):
+    """Cached data that is shared by all nodes in a domain."""
 
     assignments: Assignments
     corrects_drift: bool
@@ -69,16 +69,17 @@ class _Domain(NamedTuple):
 
 
 class DesiredStates:
-    """Builds the specs to deliver.
+    """Builds the specs to deliver to nodes.
 
-    An instance caches what nodes share. Create a new one when a policy, an artifact or a domain changes.
+    An instance caches data that is shared between nodes. Create a new instance when a policy, artifact or domain
+    changes.
     """
 
     def __init__(self, facts: Facts) -> None:
         self._facts = facts
-        #: Independent of the time: an expired verdict counts until the artifact is verified again.
+        #: Evaluated at time 0, so an expired verification result stays valid until the artifact is verified again.
         self._supply_policy = AdmissionPolicy(facts, 0)
-        self._domains: dict[str, _Domain] = {}
+        self._domains: dict[str, _DomainCache] = {}
         self._upcoming: dict[bytes, bytes] = {}
 
     def of(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
@@ -86,7 +87,7 @@ class DesiredStates:
         assigned = self._node(domain, node)
         if assigned.blocker:
             return action_pb2.ResolvedConfig()
-        # A failed step keeps its pin. Its terms prevent the agent from repeating the update for a command.
+        # A failed step keeps its pin. Sending its attempt ID stops the agent from repeating the failed update.
         steps = open_steps(assigned.record) or _failed_steps(assigned)
         return self._resolve(assigned, assigned.effective.desired.components, steps)
 
@@ -116,7 +117,7 @@ class DesiredStates:
         assigned = self._node(domain, node)
         names = self._components_to_maintain(assigned)
         if names is None or assigned.blocker:
-            return MaintainedState(_NOTHING)
+            return MaintainedState(_EMPTY_CONFIG)
         steps = open_steps(assigned.record)
         verdict = self._check_change(assigned, now_ms, has_started=bool(steps))
         until_ms = verdict.until_ms
@@ -127,25 +128,31 @@ class DesiredStates:
                 until_ms = min(until_ms, exemption.until_ms or until_ms)
             if exemption is None or exemption.reasons:
                 return self._waiting(assigned, names, now_ms, until_ms)
-            names = {each.name for each in steps[-1].components}
+            names = {component.name for component in steps[-1].components}
         apply = self._resolve(assigned, names, steps)
-        # A release has both a digest and a refusal only if it has no content for the node's platform.
-        is_unfit = any(e.release.digest and e.release.rejection for e in apply.components.values())
-        if is_unfit and not read_node_platform(self._facts, domain, assigned.subject).architecture:
-            return MaintainedState(_NOTHING, awaits_report=True)
-        # The guard reads the report, so its verdict can change with the next one.
+        # A release has both a digest and a rejection only if it has no content for the node's platform.
+        is_platform_unsupported = any(
+            e.release.digest and e.release.rejection for e in apply.components.values()
+        )
+        if (
+            is_platform_unsupported
+            and not read_node_platform(self._facts, domain, assigned.subject).architecture
+        ):
+            return MaintainedState(_EMPTY_CONFIG, awaits_report=True)
+        # The guard depends on the node's report, so its result can change with the next report.
         is_guarded = not names.isdisjoint(assigned.rendered.guarded)
         return MaintainedState(
-            apply, until_ms, is_unfit or is_guarded or is_changing(assigned.report)
+            apply, until_ms, is_platform_unsupported or is_guarded or is_changing(assigned.report)
         )
 
     def upcoming(self, domain: str, node: str, versions: Mapping[str, str]) -> bytes:
-        """Returns the serialized `upcoming` frame for those `versions`, by component, that the node must download.
+        """Returns the serialized `upcoming` frame that tells a node which releases to prefetch.
 
-        The result is empty if there are none. Equal results share one object, because many nodes wait for the same.
+        `versions` maps component names to versions. The result is empty if the node has nothing to download. Results
+        are interned, because many nodes wait for the same releases.
         """
         subject, upcoming = f"nodes/{node}", action_pb2.ResolvedConfig()
-        report = report_of(self._facts, domain, subject)
+        report = read_latest_report(self._facts, domain, subject)
         for name, version in versions.items():
             if version in ("", report.state_of(name).version):
                 continue
@@ -192,9 +199,9 @@ class DesiredStates:
                     update.config_hash = configuration_hash(part.document)
             yield update
 
-    def _domain(self, domain: str) -> _Domain:
+    def _domain(self, domain: str) -> _DomainCache:
         if domain not in self._domains:
-            self._domains[domain] = _Domain(
+            self._domains[domain] = _DomainCache(
                 Assignments(self._facts, domain, self._supply_policy),
                 effective_drift_correction(self._facts, domain)
                 == domain_pb2.DRIFT_CORRECTION_CORRECT,
@@ -206,18 +213,25 @@ class DesiredStates:
         return self._domain(domain).assignments.of(f"nodes/{node}")
 
     def _components_to_maintain(self, node: AssignedNode) -> set[str] | None:
-        """Returns the components to deliver. An empty set delivers only the policy's name, and None nothing."""
+        """Returns the components to deliver, an empty set to deliver only the policy name, or None to deliver
+        nothing.
+        """
         record, corrects_drift = node.record, self._domain(node.domain).corrects_drift
-        stepping = {each.name for step in open_steps(record) for each in step.components}
+        updating_names = {
+            component.name for step in open_steps(record) for component in step.components
+        }
         is_managed = corrects_drift or record.pins or record.pending_components
         if not (
             is_managed
             and accepts_desired_state(LIFECYCLE.read(self._facts, node.domain, node.subject))
         ):
-            return stepping or None
+            return updating_names or None
         if corrects_drift:
             return set(node.effective.desired.components)
-        names, policy = stepping.union(record.pending_components), policy_to_follow(node.effective)
+        names, policy = (
+            updating_names.union(record.pending_components),
+            policy_to_follow(node.effective),
+        )
         return names if names or (policy and policy.name in node.assignments.staged) else None
 
     def _check_change(
@@ -241,7 +255,7 @@ class DesiredStates:
         )
 
     def _check_exemption(self, node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict | None:
-        """Returns the verdict for an urgent rollback or an emergency, or None for any other step."""
+        """Checks whether an urgent rollback or an emergency update may proceed. Returns None for any other step."""
         if step.is_urgent:
             return ChangeVerdict((), None)
         revision = node.assignments.revision(step.source, step.revision)
@@ -255,7 +269,7 @@ class DesiredStates:
         self, node: AssignedNode, names: Collection[str], now_ms: int, until_ms: int
     ) -> MaintainedState:
         """Returns an empty state, with the content to prefetch if the node waits only for its window."""
-        waiting, domain = MaintainedState(_NOTHING, until_ms), node.domain
+        waiting, domain = MaintainedState(_EMPTY_CONFIG, until_ms), node.domain
         specs = node.rendered.components
         versions = {name: spec.target_version for name, spec in specs.items() if name in names}
         if not any(v and self._supply_policy.digests(domain, v, n) for n, v in versions.items()):
@@ -271,7 +285,7 @@ class DesiredStates:
     def _resolve(
         self, node: AssignedNode, names: Collection[str], steps: list[Step]
     ) -> action_pb2.ResolvedConfig:
-        """Returns the named components of a node's spec, with their releases and the terms of the last step."""
+        """Resolves the named components of a node's spec to releases, and attaches the last step's update terms."""
         apply = action_pb2.ResolvedConfig()
         for name, spec in node.rendered.components.items():
             if name in names:
@@ -282,7 +296,11 @@ class DesiredStates:
                     part.document.MergeFrom(spec.configuration)
         self._add_releases(apply, node.domain, node.subject)
         for step in steps[-1:]:
-            if group := [each.name for each in step.components if each.name in apply.components]:
+            if group := [
+                component.name
+                for component in step.components
+                if component.name in apply.components
+            ]:
                 apply.terms.attempt = step.id
                 apply.terms.soak_time.FromMilliseconds(limits_for(step, node.assignments).soak_ms)
                 apply.terms.components.extend(group)
@@ -293,49 +311,57 @@ class DesiredStates:
     def _add_releases(self, apply: action_pb2.ResolvedConfig, domain: str, subject: str) -> None:
         supply_policy = self._supply_policy
         is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-        for name, part in apply.components.items():
-            version = part.target_version
+        for name, component in apply.components.items():
+            version = component.target_version
             # The agent repeats the irreversibleReason check, because its last report may be out of date.
-            for marked, reason in supply_policy.index.irreversible_versions(domain, name).items():
-                if version not in ("", marked) and not is_downgrade(version, marked):
-                    part.irreversible_versions[marked] = reason
+            for irreversible_version, reason in supply_policy.index.irreversible_versions(
+                domain, name
+            ).items():
+                if version not in ("", irreversible_version) and not is_downgrade(
+                    version, irreversible_version
+                ):
+                    component.irreversible_versions[irreversible_version] = reason
             release = self._release(domain, subject, name, version)
             if release is None:
-                if is_enforced and part.payload_digest:
-                    part.release.digest = part.release.content.digest = part.payload_digest
-                    part.release.content_required = True
+                if is_enforced and component.payload_digest:
+                    component.release.digest = component.release.content.digest = (
+                        component.payload_digest
+                    )
+                    component.release.content_required = True
                 elif is_enforced and version:
-                    part.release.rejection = f"{name} {version} has no artifact"
-            # A command may name another payload if the version has no claim, or if its release has several.
+                    component.release.rejection = f"{name} {version} has no artifact"
+            # Keep a command's explicit payload digest, unless the release is rejected or has per-platform content.
             elif (
-                part.payload_digest in ("", release.spec.digest)
+                component.payload_digest in ("", release.spec.digest)
                 or release.spec.platforms
                 or release.rejection
             ):
-                part.release.CopyFrom(release_message(supply_policy, domain, release))
-                part.payload_digest = part.release.content.digest
+                component.release.CopyFrom(release_message(supply_policy, domain, release))
+                component.payload_digest = component.release.content.digest
 
     def _release(self, domain: str, subject: str, name: str, version: str) -> NodeRelease | None:
         if not version:
             return None
-        return resolved_release(self._supply_policy, domain, subject, name, version)
+        return resolve_node_release(self._supply_policy, domain, subject, name, version)
 
 
 def _failed_steps(node: AssignedNode) -> list[Step]:
     """Returns the failed steps whose spec is still assigned to a node."""
 
     def is_assigned(step: Step) -> bool:
-        expected = node.expected(node.rendered, [each.name for each in step.components])
-        return bool(expected) and specs_of(expected) == specs_of(step.components)
+        expected = node.expected(node.rendered, [component.name for component in step.components])
+        return bool(expected) and comparable_specs(expected) == comparable_specs(step.components)
 
     return [
-        each for each in node.record.steps if each.state == State.FAILED.value and is_assigned(each)
+        step
+        for step in node.record.steps
+        if step.state == StepPhase.FAILED.value and is_assigned(step)
     ]
 
 
 def _copy_client_fields(action: command_pb2.Action) -> action_pb2.ResolvedAction:
     """Converts an action to the agent's message, which uses the same field numbers."""
-    known = deepcopy(action)
+    sanitized = deepcopy(action)
     # An unknown field could have the number of a field that only the controller may set.
-    known.DiscardUnknownFields()
-    return action_pb2.ResolvedAction.FromString(known.SerializeToString())
+    sanitized.DiscardUnknownFields()
+    return action_pb2.ResolvedAction.FromString(sanitized.SerializeToString())

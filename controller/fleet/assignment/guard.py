@@ -1,6 +1,7 @@
-"""The guard that every delivery of desired state passes.
+"""The guard: safety checks that run before any desired state is delivered to a node.
 
-A guarded component is left out of the node's spec and keeps running as it is. Other components are not affected.
+A component that fails a check is *guarded*: it is omitted from the node's spec and keeps running unchanged. Other
+components are not affected.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from souverix.settings.applications import REMOVALS
 from souverix.v1 import node_pb2
 from souverix.versions import why_irreversible
 
-#: Replaces the node's name as a source, so that equal nodes can share cached results.
+#: Used as the source name instead of the node's own name, so that equivalent nodes can share cached results.
 OVERRIDE = "the node's override"
 
 
-class Rendered(NamedTuple):
+class RenderedSpec(NamedTuple):
     """A node's spec as it is delivered."""
 
     #: The components to deliver, by name. The messages are shared and must not be modified.
@@ -32,7 +33,7 @@ def render(
     actual: node_pb2.ActualState,
     supply_policy: AdmissionPolicy,
     domain: str,
-) -> Rendered:
+) -> RenderedSpec:
     """Applies the guard to the merged state of a node in `domain`, whose latest report is `actual`."""
     components, guarded = dict(effective.desired.components), {}
     for state in actual.components:
@@ -40,9 +41,9 @@ def render(
         if spec is None or spec.updater in REMOVALS:
             continue
         if spec.target_version:
-            reason = why_irreversible_reason(spec.target_version, state, supply_policy, domain)
+            reason = why_version_blocked(spec.target_version, state, supply_policy, domain)
         else:
-            reason = why_left_over(effective, state)
+            reason = why_values_orphaned(effective, state)
         if reason:
             guarded[state.name] = reason
             del components[state.name]
@@ -50,10 +51,10 @@ def render(
             components[state.name] = node_pb2.ComponentSpec(
                 target_version=spec.target_version, updater=spec.updater, configuration={}
             )
-    return Rendered(components, guarded)
+    return RenderedSpec(components, guarded)
 
 
-def why_irreversible_reason(
+def why_version_blocked(
     version: str, state: node_pb2.ComponentState, supply_policy: AdmissionPolicy, domain: str
 ) -> str:
     """Returns why installing `version` would cross a release with `irreversibleReason`, or an empty string."""
@@ -64,7 +65,7 @@ def why_irreversible_reason(
     return why_irreversible(state.version, version, irreversible, replaced)
 
 
-def why_left_over(effective: EffectiveState, state: node_pb2.ComponentState) -> str:
+def why_values_orphaned(effective: EffectiveState, state: node_pb2.ComponentState) -> str:
     """Returns why a component must not receive values without a version, or an empty string.
 
     For example, one policy declares a version and a password, and another declares a port. If the first policy is
@@ -74,14 +75,14 @@ def why_left_over(effective: EffectiveState, state: node_pb2.ComponentState) -> 
     if is_declared or not state.version_was_declared:
         return ""
     sources = {
-        OVERRIDE if isinstance(each.level, node_pb2.DesiredState) else each.source
+        OVERRIDE if isinstance(contribution.level, node_pb2.DesiredState) else contribution.source
         for field, contributions in effective.contributions.items()
         if field.component == state.name
-        for each in contributions
+        for contribution in contributions
     }
     return (
-        f"the version of {state.name} is no longer declared, but values remain in {', '.join(sorted(sources))}; "
-        "declare a version or remove these values"
+        f"the version of {state.name} is no longer declared, but values remain in "
+        f"{', '.join(sorted(sources))}; declare a version or remove these values"
     )
 
 

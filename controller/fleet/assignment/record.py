@@ -1,4 +1,4 @@
-"""Reads, writes and summarizes a node's assignment fact."""
+"""Reads, writes and summarizes a node's assignment record."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Final
 
-from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, State
+from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, StepPhase
 from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts
 from federation.events.aspects import NODE_ASSIGNMENT
@@ -23,12 +23,12 @@ Step = assignment_pb2.Step
 OUTLINE_CACHE_SIZE: Final = 256
 
 #: The states that a step passes through if nothing goes wrong.
-ON_TRACK: Final = IN_PROGRESS | {State.SUCCEEDED}
+ON_TRACK: Final = IN_PROGRESS | {StepPhase.SUCCEEDED}
 
-_KNOWN_STATES: Final[frozenset[int]] = frozenset(State)
+_KNOWN_STATES: Final[frozenset[int]] = frozenset(StepPhase)
 
 
-def assignment_of(facts: Facts, domain: str, subject: str) -> Assignment:
+def read_assignment(facts: Facts, domain: str, subject: str) -> Assignment:
     """Returns a copy of the assignment of a node ("nodes/{id}"), which is empty if none was written.
 
     Concurrent records are merged, because a zone can start a step before it learns that the node has moved. For each
@@ -36,17 +36,21 @@ def assignment_of(facts: Facts, domain: str, subject: str) -> Assignment:
     """
     siblings = facts.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
-        return _normalized(siblings[0].body()) if siblings else Assignment()
-    records = [each.body() for each in sorted(siblings, key=lambda each: (each.stamp, each.dot))]
+        return _normalize_states(siblings[0].body()) if siblings else Assignment()
+    records = [
+        write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))
+    ]
     merged = Assignment(
-        generation=max(each.generation for each in records),
-        pending_components=sorted({name for each in records for name in each.pending_components}),
+        generation=max(record.generation for record in records),
+        pending_components=sorted(
+            {name for record in records for name in record.pending_components}
+        ),
     )
     latest: dict[str, Step] = {}
     for record in records:
         merged.required_revisions.update(record.required_revisions)
         for source in {*record.pins, *(step.source for step in record.steps)}:
-            step = step_of(record, source)
+            step = find_step(record, source)
             if source in latest and (step is None or _recency(step) < _recency(latest[source])):
                 continue
             if step is not None:
@@ -55,11 +59,11 @@ def assignment_of(facts: Facts, domain: str, subject: str) -> Assignment:
             if source in record.pins:
                 merged.pins[source] = record.pins[source]
     merged.steps.extend(sorted(latest.values(), key=_recency))
-    return _normalized(merged)
+    return _normalize_states(merged)
 
 
-def _normalized(record: Assignment) -> Assignment:
-    """Treats step states from a newer release as silent: the node may be down, so it keeps its slot."""
+def _normalize_states(record: Assignment) -> Assignment:
+    """Replaces step states from a newer Souverix version with SILENT. The node may be down, so it keeps its slot."""
     for step in record.steps:
         if step.state not in _KNOWN_STATES:
             step.state = assignment_pb2.STEP_STATE_SILENT
@@ -86,12 +90,12 @@ def write_assignment(
     )
 
 
-def owner_of(source: str) -> str:
+def owner_domain(source: str) -> str:
     """Returns the domain in the resource name of a policy or job."""
     return source.partition("/")[2].partition("/")[0]
 
 
-def step_of(record: Assignment, source: str) -> Step | None:
+def find_step(record: Assignment, source: str) -> Step | None:
     """Returns the last step of a policy or job, or None."""
     return next((step for step in record.steps if step.source == source), None)
 
@@ -103,7 +107,7 @@ def drop_steps(record: Assignment, is_obsolete: Callable[[Step], bool]) -> None:
             del record.steps[index]
 
 
-def in_progress(record: Assignment) -> Step | None:
+def step_in_progress(record: Assignment) -> Step | None:
     """Returns the step that the node is applying or soaking, or None."""
     return next((step for step in reversed(record.steps) if step.state in IN_PROGRESS), None)
 
@@ -124,8 +128,8 @@ def is_in_transit(record: Assignment, placement: facts_pb2.Placement | None) -> 
 
 def describe_steps(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2.NodeStep]:
     """Yields a node's steps for the API, newest first. Steps from domains that the node has left are hidden."""
-    for step in reversed(assignment_of(facts, domain, subject).steps):
-        if owner_of(step.source) in path_to(facts, domain):
+    for step in reversed(read_assignment(facts, domain, subject).steps):
+        if owner_domain(step.source) in path_to(facts, domain):
             message = node_pb2.NodeStep(
                 source=step.source,
                 revision=step.revision,
@@ -134,18 +138,18 @@ def describe_steps(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2
                 start_time=step.start_time,
                 update_time=step.update_time,
             )
-            for each in step.components:
+            for component in step.components:
                 message.components.add(
-                    name=each.name,
-                    version=each.version,
-                    config_hash=each.config_hash,
-                    updater=each.updater,
+                    name=component.name,
+                    version=component.version,
+                    config_hash=component.config_hash,
+                    updater=component.updater,
                 )
             yield message
 
 
-def inputs_of(record: Assignment) -> bytes:
-    """Returns a cache key for the parts of a record that the assigned state and the standings depend on."""
+def assignment_cache_key(record: Assignment) -> bytes:
+    """Returns a cache key for the parts of a record that determine the node's assigned state and policy status."""
     inputs = Assignment(pins=record.pins, required_revisions=record.required_revisions)
     for step in record.steps:
         if step.state not in ON_TRACK and step.components:
@@ -153,8 +157,11 @@ def inputs_of(record: Assignment) -> bytes:
     return inputs.SerializeToString(deterministic=True)
 
 
-def outline_of(record: Assignment) -> bytes:
-    """Serializes a record without its node-specific details, so that many nodes share one value in the read model."""
+def serialize_outline(record: Assignment) -> bytes:
+    """Returns a record's *outline*: its serialized form without node-specific details.
+
+    Many nodes have the same outline, so the read model stores each distinct value only once.
+    """
     outline = Assignment(pins=record.pins, pending_components=record.pending_components)
     for step in record.steps:
         outline.steps.add(
@@ -171,7 +178,9 @@ def outline_of(record: Assignment) -> bytes:
 
 @lru_cache(maxsize=OUTLINE_CACHE_SIZE)
 def has_only_progressed(before: bytes, after: bytes) -> bool:
-    """Returns whether two outlines differ only in steps that advanced normally, which does not change `inputs_of`."""
+    """Returns whether two outlines differ only in steps that advanced normally, which leaves the cache key
+    unchanged.
+    """
     old, new = map(Assignment.FromString, (before, after))
     for earlier, later in zip(old.steps, new.steps, strict=False):
         if earlier.state in IN_PROGRESS and later.state in ON_TRACK:

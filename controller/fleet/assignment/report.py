@@ -16,7 +16,7 @@ from souverix.v1 import node_pb2
 _UNREPORTED = node_pb2.ComponentState()
 
 
-class Report(NamedTuple):
+class LatestReport(NamedTuple):
     """A node's latest report, which is empty if the node has never reported."""
 
     actual: node_pb2.ActualState
@@ -33,14 +33,16 @@ class Report(NamedTuple):
         return self.component(name) or _UNREPORTED
 
     def lacks(self, name: str) -> bool:
-        """Returns whether the node is known not to have a component. A stored configuration alone does not count."""
+        """Returns whether a component is known not to be installed. A stored configuration alone is not an
+        installation.
+        """
         component = self.component(name)
         if component is None:
             return bool(self.actual.ByteSize())
         return component.updater in REMOVALS or (component.is_unmanaged and not component.version)
 
     def expectation(self, name: str, spec: node_pb2.ComponentSpec) -> StepComponent | None:
-        """Returns what the node will report after applying `spec`, or None if it cannot apply the spec."""
+        """Returns the component state expected after applying `spec`, or None if the node cannot apply the spec."""
         expected = StepComponent(name=name, version=spec.target_version, updater=spec.updater)
         if spec.HasField("configuration"):
             expected.config_hash = configuration_hash(spec.configuration)
@@ -52,20 +54,20 @@ class Report(NamedTuple):
 
     def has(self, expected: Iterable[StepComponent]) -> bool:
         """Returns whether the node reports all of the expected versions, configurations and updaters."""
-        for each in expected:
-            state = self.state_of(each.name)
-            if not matches(each, state.version, state.config_hash):
+        for component in expected:
+            state = self.state_of(component.name)
+            if not matches(component, state.version, state.config_hash):
                 return False
-            if each.updater and not is_as_declared(
-                each.updater, reported_updater(self.actual, each.name)
+            if component.updater and not is_as_declared(
+                component.updater, reported_updater(self.actual, component.name)
             ):
                 return False
         return True
 
 
-def report_of(facts: Facts, domain: str, subject: str) -> Report:
+def read_latest_report(facts: Facts, domain: str, subject: str) -> LatestReport:
     """Returns the latest report of a node ("nodes/{id}")."""
-    return Report(ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState())
+    return LatestReport(ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState())
 
 
 def matches(expected: StepComponent, version: str, config_hash: str) -> bool:

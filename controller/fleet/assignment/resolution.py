@@ -1,12 +1,12 @@
-"""Resolves the version of a node's component to its release (decision 136)."""
+"""Resolves a component version to the release that a node should install."""
 
 from __future__ import annotations
 
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.record import owner_of
+from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
-from controller.fleet.rollouts.jobs import job_of
+from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     format_platform,
@@ -17,12 +17,24 @@ from controller.fleet.supply.releases import NodeRelease, build_node_release
 from souverix.v1 import artifact_pb2, release_pb2
 
 
-def resolved_release(
+def resolve_node_release(
     supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
 ) -> NodeRelease | None:
-    """Returns the release that a version of a component is for a node ("nodes/{id}") of a domain.
+    """Resolves a component version to a release for one node.
 
-    It is looked for along the path of the domain that declares the version. None: the version is only a name there.
+    The artifact is looked up in the domain that declares the version and in that domain's ancestors. A downstream
+    domain therefore cannot substitute its own artifact for a version that is declared upstream.
+
+    Args:
+        supply_policy: Provides the artifacts and the enforcement mode.
+        domain: The node's domain.
+        subject: The node, as "nodes/{id}". Its platform selects the release content.
+        component: The component name.
+        version: The version to resolve.
+
+    Returns:
+        The release, with `rejection` set if it cannot be delivered, or None if no artifact is registered for the
+            version.
     """
     facts, index = supply_policy.facts, supply_policy.index
     artifacts = supply_policy.release_artifacts(domain, version, component)
@@ -33,13 +45,13 @@ def resolved_release(
             if claim.domain not in index.path(declared_in):
                 if supply_policy.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
                     return None
-                return _refused(
-                    f"domain {declared_in} declares version {version}, and has no artifact of it"
+                return _rejected_release(
+                    f"domain {declared_in} declares version {version}, but has no artifact for it"
                 )
             if reason := index.why_disputed(declared_in, version, component):
-                return _refused(reason)
+                return _rejected_release(reason)
         if not artifacts:
-            return _refused(f"{claim}, and its artifact is deleted")
+            return _rejected_release(f"{claim}, but its artifact has been deleted")
     if not artifacts:
         return None
     has_platforms = bool(artifacts[0].write.body().platforms)
@@ -50,16 +62,20 @@ def resolved_release(
         if (content := select_content(artifact.write.body(), platform)) is not None:
             return build_node_release(supply_policy, domain, artifact, content)
     release = build_node_release(supply_policy, domain, artifacts[0], None)
-    offered = ", ".join(format_platform(content.platform) for content in release.spec.platforms)
-    own = (
+    supported_platforms = ", ".join(
+        format_platform(content.platform) for content in release.spec.platforms
+    )
+    node_description = (
         f"is {format_platform(platform)}"
         if platform.architecture
         else "has not reported its architecture"
     )
-    return release._replace(rejection=f"{release.artifact} is for {offered}, and this node {own}")
+    return release._replace(
+        rejection=f"{release.artifact} supports only {supported_platforms}, but this node {node_description}"
+    )
 
 
-def _refused(reason: str) -> NodeRelease:
+def _rejected_release(reason: str) -> NodeRelease:
     spec, verdict = artifact_pb2.ArtifactSpec(), artifact_pb2.ArtifactVerdict()
     return NodeRelease("", spec, verdict, is_verified=False, content=None, rejection=reason)
 
@@ -73,10 +89,10 @@ def _declaring_domain(
     for state in (node.effective, node.desired):
         source = state.decided_by.get(str(field), subject)
         if source != subject and get_declared_versions(state.desired)[field] == version:
-            return owner_of(source)
+            return owner_domain(source)
     for step in reversed(node.record.steps):
-        job = job_of(node.facts, step.source) if step.command_id else None
-        sent = job.spec.action.apply_config.components.get(component) if job else None
-        if sent is not None and sent.target_version == version:
-            return owner_of(step.source)
+        job = read_job(node.facts, step.source) if step.command_id else None
+        job_component = job.spec.action.apply_config.components.get(component) if job else None
+        if job_component is not None and job_component.target_version == version:
+            return owner_domain(step.source)
     return domain

@@ -1,11 +1,11 @@
-"""The three rules that choose a node's revision of a staged policy."""
+"""Chooses which revision of a staged policy a node should run."""
 
 from __future__ import annotations
 
 from controller.fleet.revisions.history import PolicyHistory, Revision
 
 
-def choose(
+def choose_revision(
     history: PolicyHistory,
     pinned: str,
     *,
@@ -13,27 +13,34 @@ def choose(
     is_wave_open: bool,
     needs_repair: bool,
 ) -> str:
-    """Returns the ID of the revision that a node may take now, or an empty string for none.
+    """Returns the ID of the revision that may be assigned to a node now, or an empty string for none.
 
     The first matching rule applies:
 
-    1. The node gets the target if the target is neither paused nor suspended, and the node's wave is open. All waves of
-       a stable revision are open. A node that `needs_repair` is down and holds this policy's slot. It does not wait for
-       its wave, because the canary may need that slot.
-    2. The node gets the stable revision if its `pinned` revision was aborted, even if `history` has pruned it.
-    3. The node keeps its revision.
+    1. The node gets the target revision if that revision is neither paused nor suspended, and the node's wave is open.
+       All waves of a stable revision are open.
+    2. The node gets the stable revision if its pinned revision was aborted.
+    3. The node keeps its pinned revision.
+
+    Args:
+        history: The policy's history, as the node's domain sees it.
+        pinned: The ID of the revision that is currently assigned to the node.
+        is_pin_aborted: Whether that revision was aborted. It may have been pruned from `history`.
+        is_wave_open: Whether the node's wave is open.
+        needs_repair: Whether the node is down and occupies one of this policy's slots. Such a node does not wait for
+            its wave, because the canary may need that slot.
     """
     target = history.target
     if target is None:
         return ""
-    is_held = target.is_paused or target.is_suspended
-    if not is_held and (is_wave_open or target.is_stable or needs_repair):
+    is_blocked = target.is_paused or target.is_suspended
+    if not is_blocked and (is_wave_open or target.is_stable or needs_repair):
         return target.id
     if is_pin_aborted:
-        return id_of(history.stable)
+        return id_or_empty(history.stable)
     return pinned
 
 
-def id_of(revision: Revision | None) -> str:
+def id_or_empty(revision: Revision | None) -> str:
     """Returns the ID of a revision, or an empty string for None."""
     return revision.id if revision else ""

@@ -12,7 +12,7 @@ from typing import Final
 from souverix.state_machine import Transition, Transitions
 
 
-class State(enum.IntEnum):
+class StepPhase(enum.IntEnum):
     """The states of a step. The numbers match `StepState`."""
 
     UPDATING = 1
@@ -26,87 +26,101 @@ class State(enum.IntEnum):
     EXCUSED = 9
 
 
-class Observation(enum.Enum):
-    """What the facts about a node show. The value becomes the step's reason."""
+class StepObservation(enum.Enum):
+    """An observation about a node that can trigger a step transition. The value becomes the step's reason."""
 
-    TARGET_RUNNING = "the node runs the target and is healthy"
+    TARGET_RUNNING = "the node is updated and healthy"
     SOAKED = "the node stayed healthy for the soak time"
-    FELL_BACK = "the node went back to its earlier version"
-    OVERRIDDEN = "another declaration has replaced the target"
+    FELL_BACK = "the node rolled back to its previous version"
+    OVERRIDDEN = "another policy or an override superseded this update"
     ALREADY_FAILED = "the component had already failed before this update"
-    DONE = "the node has carried out the command"
-    NOT_DONE = "the node has not carried out the command"
-    RESULT_LOST = "the command's result was lost in a move or a restore"
+    DONE = "the node ran the command successfully"
+    NOT_DONE = "the node did not complete the command"
+    RESULT_LOST = (
+        "the command result was lost when the node was moved or the controller was restored"
+    )
     UNHEALTHY = "the node is not healthy"
-    OVERDUE = "the node reported no result in time"
-    TARGET_LOST = "the node no longer runs the target"
+    OVERDUE = "timed out waiting for the node to report a result"
+    TARGET_LOST = "the node has drifted since it was updated"
     RECOVERED = "the node has recovered"
 
 
-_SOAKING = Transition(State.SOAKING, "some failures only appear later")
-_REPAIRED = Transition(State.SOAKING, "the node was repaired or reconnected late")
-_RECOVERED = Transition(State.SUCCEEDED, "the node had already completed its soak time")
-_FAILED = Transition(State.FAILED, "the pin stays, and only a retry repeats the update")
-_INCONCLUSIVE = Transition(State.INCONCLUSIVE, "the result says nothing about the revision")
-_EXCUSED = Transition(State.EXCUSED, "the failure does not count against the revision")
-_DRIFTED = Transition(State.DRIFTED, "the pin stays, so the difference is drift")
-_STUCK = Transition(State.STUCK, "the node holds a slot until it is healthy")
-_SILENT = Transition(State.SILENT, "the node may be down, so it keeps its slot")
+_SOAKING = Transition(StepPhase.SOAKING, "some failures only appear later")
+_REPAIRED = Transition(StepPhase.SOAKING, "the node was repaired or reconnected late")
+_RECOVERED = Transition(StepPhase.SUCCEEDED, "the node had already completed its soak time")
+_FAILED = Transition(
+    StepPhase.FAILED, "the revision stays assigned, and only a retry repeats the update"
+)
+_INCONCLUSIVE = Transition(
+    StepPhase.INCONCLUSIVE, "the update counts as neither a success nor a failure"
+)
+_EXCUSED = Transition(StepPhase.EXCUSED, "the failure does not count against the revision")
+_DRIFTED = Transition(
+    StepPhase.DRIFTED, "the revision stays assigned, so the difference is reported as drift"
+)
+_STUCK = Transition(StepPhase.STUCK, "the node counts against `maxUnavailable` until it is healthy")
+_SILENT = Transition(
+    StepPhase.SILENT, "the node may be down, so it still counts against `maxUnavailable`"
+)
 
-TRANSITIONS: Final[Transitions[State, Observation]] = {
-    (State.UPDATING, Observation.TARGET_RUNNING): _SOAKING,
-    (State.UPDATING, Observation.FELL_BACK): _FAILED,
-    (State.UPDATING, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.UPDATING, Observation.ALREADY_FAILED): _EXCUSED,
-    (State.UPDATING, Observation.DONE): _SOAKING,
-    (State.UPDATING, Observation.NOT_DONE): _FAILED,
-    (State.UPDATING, Observation.RESULT_LOST): _FAILED,
-    (State.UPDATING, Observation.UNHEALTHY): _STUCK,
-    (State.UPDATING, Observation.OVERDUE): _SILENT,
-    (State.SOAKING, Observation.SOAKED): Transition(State.SUCCEEDED, "the slot is released"),
-    (State.SOAKING, Observation.FELL_BACK): _FAILED,
-    (State.SOAKING, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.SOAKING, Observation.ALREADY_FAILED): _EXCUSED,
-    (State.SOAKING, Observation.UNHEALTHY): _STUCK,
-    (State.SOAKING, Observation.OVERDUE): _SILENT,
-    (State.SUCCEEDED, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.SUCCEEDED, Observation.UNHEALTHY): _STUCK,
-    (State.SUCCEEDED, Observation.TARGET_LOST): _DRIFTED,
-    (State.EXCUSED, Observation.RECOVERED): _INCONCLUSIVE,
-    (State.FAILED, Observation.RECOVERED): _INCONCLUSIVE,
-    (State.SILENT, Observation.TARGET_RUNNING): _REPAIRED,
-    (State.SILENT, Observation.FELL_BACK): _FAILED,
-    (State.SILENT, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.SILENT, Observation.ALREADY_FAILED): _EXCUSED,
-    (State.SILENT, Observation.DONE): _REPAIRED,
-    (State.SILENT, Observation.NOT_DONE): _FAILED,
-    (State.SILENT, Observation.RESULT_LOST): _FAILED,
-    (State.SILENT, Observation.UNHEALTHY): _STUCK,
-    (State.STUCK, Observation.TARGET_RUNNING): _REPAIRED,
-    (State.STUCK, Observation.FELL_BACK): _FAILED,
-    (State.STUCK, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.STUCK, Observation.ALREADY_FAILED): _EXCUSED,
-    (State.STUCK, Observation.DONE): _REPAIRED,
-    (State.STUCK, Observation.NOT_DONE): _FAILED,
-    (State.STUCK, Observation.RESULT_LOST): _FAILED,
-    (State.STUCK, Observation.TARGET_LOST): _DRIFTED,
-    (State.STUCK, Observation.RECOVERED): _RECOVERED,
-    (State.DRIFTED, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.DRIFTED, Observation.UNHEALTHY): _STUCK,
-    (State.DRIFTED, Observation.RECOVERED): _RECOVERED,
+TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
+    (StepPhase.UPDATING, StepObservation.TARGET_RUNNING): _SOAKING,
+    (StepPhase.UPDATING, StepObservation.FELL_BACK): _FAILED,
+    (StepPhase.UPDATING, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
+    (StepPhase.UPDATING, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.UPDATING, StepObservation.DONE): _SOAKING,
+    (StepPhase.UPDATING, StepObservation.NOT_DONE): _FAILED,
+    (StepPhase.UPDATING, StepObservation.RESULT_LOST): _FAILED,
+    (StepPhase.UPDATING, StepObservation.UNHEALTHY): _STUCK,
+    (StepPhase.UPDATING, StepObservation.OVERDUE): _SILENT,
+    (StepPhase.SOAKING, StepObservation.SOAKED): Transition(
+        StepPhase.SUCCEEDED, "the node no longer counts against `maxUnavailable`"
+    ),
+    (StepPhase.SOAKING, StepObservation.FELL_BACK): _FAILED,
+    (StepPhase.SOAKING, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
+    (StepPhase.SOAKING, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.SOAKING, StepObservation.UNHEALTHY): _STUCK,
+    (StepPhase.SOAKING, StepObservation.OVERDUE): _SILENT,
+    (StepPhase.SUCCEEDED, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
+    (StepPhase.SUCCEEDED, StepObservation.UNHEALTHY): _STUCK,
+    (StepPhase.SUCCEEDED, StepObservation.TARGET_LOST): _DRIFTED,
+    (StepPhase.EXCUSED, StepObservation.RECOVERED): _INCONCLUSIVE,
+    (StepPhase.FAILED, StepObservation.RECOVERED): _INCONCLUSIVE,
+    (StepPhase.SILENT, StepObservation.TARGET_RUNNING): _REPAIRED,
+    (StepPhase.SILENT, StepObservation.FELL_BACK): _FAILED,
+    (StepPhase.SILENT, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
+    (StepPhase.SILENT, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.SILENT, StepObservation.DONE): _REPAIRED,
+    (StepPhase.SILENT, StepObservation.NOT_DONE): _FAILED,
+    (StepPhase.SILENT, StepObservation.RESULT_LOST): _FAILED,
+    (StepPhase.SILENT, StepObservation.UNHEALTHY): _STUCK,
+    (StepPhase.STUCK, StepObservation.TARGET_RUNNING): _REPAIRED,
+    (StepPhase.STUCK, StepObservation.FELL_BACK): _FAILED,
+    (StepPhase.STUCK, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
+    (StepPhase.STUCK, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.STUCK, StepObservation.DONE): _REPAIRED,
+    (StepPhase.STUCK, StepObservation.NOT_DONE): _FAILED,
+    (StepPhase.STUCK, StepObservation.RESULT_LOST): _FAILED,
+    (StepPhase.STUCK, StepObservation.TARGET_LOST): _DRIFTED,
+    (StepPhase.STUCK, StepObservation.RECOVERED): _RECOVERED,
+    (StepPhase.DRIFTED, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
+    (StepPhase.DRIFTED, StepObservation.UNHEALTHY): _STUCK,
+    (StepPhase.DRIFTED, StepObservation.RECOVERED): _RECOVERED,
 }
 
 #: States in which no other policy or job may start a step on the node.
-IN_PROGRESS: Final[frozenset[int]] = frozenset({State.UPDATING, State.SOAKING})
+IN_PROGRESS: Final[frozenset[int]] = frozenset({StepPhase.UPDATING, StepPhase.SOAKING})
 
 #: States in which the node is, or may be, down because of the step.
-BROKEN: Final[frozenset[int]] = frozenset({State.SILENT, State.STUCK})
+BROKEN: Final[frozenset[int]] = frozenset({StepPhase.SILENT, StepPhase.STUCK})
 
-#: States in which the node holds a slot.
+#: States in which the node occupies a slot in the disruption budget.
 UNAVAILABLE: Final = IN_PROGRESS | BROKEN
 
 #: States that count as a failure.
-UNSUCCESSFUL: Final[frozenset[int]] = frozenset({State.FAILED, State.STUCK, State.DRIFTED})
+UNSUCCESSFUL: Final[frozenset[int]] = frozenset(
+    {StepPhase.FAILED, StepPhase.STUCK, StepPhase.DRIFTED}
+)
 
 #: Final states that count as neither a success nor a failure.
-NO_VERDICT: Final[frozenset[int]] = frozenset({State.INCONCLUSIVE, State.EXCUSED})
+NO_VERDICT: Final[frozenset[int]] = frozenset({StepPhase.INCONCLUSIVE, StepPhase.EXCUSED})

@@ -9,22 +9,22 @@ import enum
 from collections.abc import Sequence
 
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.assignment.evidence import has_fallen_back, is_down
+from controller.fleet.assignment.evidence import has_rolled_back, is_down
 from controller.fleet.assignment.record import (
     Step,
-    assignment_of,
     drop_steps,
-    in_progress,
-    step_of,
+    find_step,
+    read_assignment,
+    step_in_progress,
 )
-from controller.fleet.assignment.rules import id_of
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL
 from controller.fleet.facts import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_UPDATING, StepComponent
 
 
-class Started(enum.Enum):
+class StartResult(enum.Enum):
     """The result of trying to start a step."""
 
     #: The record is unchanged.
@@ -45,43 +45,63 @@ def start_step(
     is_wave_by_id: bool,
     has_free_slot: bool,
     now_ms: int,
-) -> Started:
+) -> StartResult:
     """Pins a revision of a staged policy, and starts a step if the node must be updated.
 
-    `policy` is a resource name, and `revision` is the result of `rules.choose`. Nothing changes if the node is busy
-    with another policy or job, is blocked, or needs a slot when none is free.
+    Nothing changes if the node is busy with another policy or job, is blocked, or needs a slot when none is free.
+
+    Args:
+        node: The node, whose record is modified in place.
+        policy: The policy's resource name.
+        revision: The revision ID, from `choose_revision`.
+        wave: The zero-based index of the node's wave.
+        is_wave_by_id: Whether that wave has no filter, so it can be recomputed from the node ID.
+        has_free_slot: Whether a budget slot is available for the node.
+        now_ms: The current time, in milliseconds since the epoch.
     """
     if _is_busy(node, policy) or node.holds(policy, revision) or node.why_blocked(policy, revision):
-        return Started.NOTHING
-    last = step_of(node.record, policy) or Step()
-    in_flight = [each.name for each in last.components if last.state in IN_PROGRESS]
+        return StartResult.NOTHING
+    last_step = find_step(node.record, policy) or Step()
+    in_flight = [
+        component.name for component in last_step.components if last_step.state in IN_PROGRESS
+    ]
     components = node.changes(policy, revision, in_flight)
     if not components:
         node.pin(policy, revision)
         if in_flight and node.expected(node.rendered, in_flight):
             # The update in progress has the same spec, so its result applies to the new revision.
-            last.revision, last.wave, last.is_wave_by_id = revision, wave, is_wave_by_id
-        return Started.PINNED
-    has_slot = last.state in UNAVAILABLE
+            last_step.revision, last_step.wave, last_step.is_wave_by_id = (
+                revision,
+                wave,
+                is_wave_by_id,
+            )
+        return StartResult.PINNED
+    has_slot = last_step.state in UNAVAILABLE
     if not (has_slot or has_free_slot):
-        return Started.NOTHING
+        return StartResult.NOTHING
     history, pinned = node.assignments.histories[policy], node.pinned(policy)
-    own = node.assignments.revision(policy, pinned)
-    is_rollback = own is not None and own.is_aborted and revision == id_of(history.stable)
-    is_unfinished = last.revision == pinned and not last.has_succeeded
-    _record_health(node, policy, components, last)
+    pinned_revision = node.assignments.revision(policy, pinned)
+    is_rollback = (
+        pinned_revision is not None
+        and pinned_revision.is_aborted
+        and revision == id_or_empty(history.stable)
+    )
+    is_unfinished = last_step.revision == pinned and not last_step.has_succeeded
+    _record_health(node, policy, components, last_step)
     step = Step(
         source=policy,
         revision=revision,
-        previous_revision=last.previous_revision if is_unfinished else pinned,
+        previous_revision=last_step.previous_revision if is_unfinished else pinned,
         wave=wave,
         is_wave_by_id=is_wave_by_id,
         known_report_time=node.report.actual.report_time,
-        components=_in_order(components, history.strategy.component_order, reverse=is_rollback),
+        components=_sort_components(
+            components, history.strategy.component_order, reverse=is_rollback
+        ),
         is_urgent=is_rollback and has_slot,
     )
     node.pin(policy, revision)
-    return _start(node, step, now_ms)
+    return _add_step(node, step, now_ms)
 
 
 def start_job_step(
@@ -94,47 +114,57 @@ def start_job_step(
     is_wave_by_id: bool,
     expire_ms: int,
     now_ms: int,
-) -> Started:
+) -> StartResult:
     """Starts the step in which a node runs a job's command, unless the node has already run it.
 
-    `job` is a resource name, and `expire_ms` is the job's deadline. A retry has another `revision`, and repeats only
-    unsuccessful steps. The result is PINNED if the node's former domain has already sent the command.
+    `job` is a resource name, and `expire_ms` is the job's deadline. A retry has a different `revision`, and repeats
+    only unsuccessful steps. Returns PINNED if the node's former domain has already sent the command.
     """
 
     def is_done(step: Step) -> bool:
         is_retried = step.revision != revision and step.state in UNSUCCESSFUL
-        # A deleted job with the same name has another deadline.
+        # Compare deadlines to distinguish this job from a deleted job with the same name.
         return step.expire_time.ToMilliseconds() == expire_ms and not is_retried
 
-    last = step_of(node.record, job)
-    if in_progress(node.record) or node.blocker or (last is not None and is_done(last)):
-        return Started.NOTHING
-    if last is None and (sent := _step_in_former_domain(node, job)) and is_done(sent):
-        node.record.steps.append(sent)
-        return Started.PINNED
+    last_step = find_step(node.record, job)
+    if (
+        step_in_progress(node.record)
+        or node.blocker
+        or (last_step is not None and is_done(last_step))
+    ):
+        return StartResult.NOTHING
+    if (
+        last_step is None
+        and (former_step := _step_in_former_domain(node, job))
+        and is_done(former_step)
+    ):
+        node.record.steps.append(former_step)
+        return StartResult.PINNED
     step = Step(
         source=job, revision=revision, wave=wave, is_wave_by_id=is_wave_by_id, command_id=command_id
     )
     set_time(step.expire_time, expire_ms)
-    return _start(node, step, now_ms)
+    return _add_step(node, step, now_ms)
 
 
 def _is_busy(node: AssignedNode, source: str) -> bool:
     return any(step.state in IN_PROGRESS and step.source != source for step in node.record.steps)
 
 
-def _start(node: AssignedNode, step: Step, now_ms: int) -> Started:
+def _add_step(node: AssignedNode, step: Step, now_ms: int) -> StartResult:
     """Adds a step to the record, replacing the last step of the same policy or job."""
-    last = step_of(node.record, step.source) or Step()
-    has_slot = last.state in UNAVAILABLE
+    last_step = find_step(node.record, step.source) or Step()
+    has_slot = last_step.state in UNAVAILABLE
     step.id = f"{step.source}/{step.revision}/{node.record.generation}"
     step.state = STEP_STATE_UPDATING
-    step.known_health = last.known_health if has_slot else node.report.actual.runtime.health
+    step.known_health = last_step.known_health if has_slot else node.report.actual.runtime.health
     set_time(step.start_time, now_ms)
     set_time(step.update_time, now_ms)
-    drop_steps(node.record, lambda e: e.source == step.source or _is_obsolete(node, e, now_ms))
+    drop_steps(
+        node.record, lambda old: old.source == step.source or _is_obsolete(node, old, now_ms)
+    )
     node.record.steps.append(step)
-    return Started.KEPT_SLOT if has_slot else Started.TOOK_SLOT
+    return StartResult.KEPT_SLOT if has_slot else StartResult.TOOK_SLOT
 
 
 def _is_obsolete(node: AssignedNode, step: Step, now_ms: int) -> bool:
@@ -148,30 +178,36 @@ def _is_obsolete(node: AssignedNode, step: Step, now_ms: int) -> bool:
 
 
 def _record_health(
-    node: AssignedNode, policy: str, components: Sequence[StepComponent], last: Step
+    node: AssignedNode, policy: str, components: Sequence[StepComponent], last_step: Step
 ) -> None:
-    """Records the condition that each component was in before this policy disrupted it."""
-    inherited = {each.name: each for each in last.components if last.state in UNAVAILABLE}
+    """Records each component's health from before this policy started to update it."""
+    inherited = {
+        component.name: component
+        for component in last_step.components
+        if last_step.state in UNAVAILABLE
+    }
     failed_by = node.failed_components()
-    for each in components:
-        state = node.report.state_of(each.name)
-        if earlier := inherited.get(each.name):
-            each.known_health, each.had_failed = earlier.known_health, earlier.had_failed
+    for component in components:
+        state = node.report.state_of(component.name)
+        if earlier := inherited.get(component.name):
+            component.known_health, component.had_failed = earlier.known_health, earlier.had_failed
             continue
-        has_rejected_spec = has_fallen_back(state) and not node.report.has(
-            node.expected(node.rendered, [each.name])
+        has_rejected_spec = has_rolled_back(state) and not node.report.has(
+            node.expected(node.rendered, [component.name])
         )
-        has_failed = has_rejected_spec or is_down(node.report, each.name)
-        each.known_health = state.health
-        each.had_failed = has_failed and failed_by.get(each.name) != policy
+        has_failed = has_rejected_spec or is_down(node.report, component.name)
+        component.known_health = state.health
+        component.had_failed = has_failed and failed_by.get(component.name) != policy
 
 
-def _in_order(
+def _sort_components(
     components: Sequence[StepComponent], order: Sequence[str], *, reverse: bool
 ) -> list[StepComponent]:
     positions = {name: index for index, name in enumerate(order)}
     return sorted(
-        components, key=lambda e: (positions.get(e.name, len(order)), e.name), reverse=reverse
+        components,
+        key=lambda component: (positions.get(component.name, len(order)), component.name),
+        reverse=reverse,
     )
 
 
@@ -181,4 +217,4 @@ def _step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
     former = placement.moved_from_domain if placement else ""
     if former not in committed_state(node.facts).authority.records:
         return None
-    return step_of(assignment_of(node.facts, former, node.subject), job)
+    return find_step(read_assignment(node.facts, former, node.subject), job)

@@ -37,7 +37,7 @@ from controller.fleet.drift_waivers import (
     VERSION_FIELD,
 )
 from controller.fleet.facts import Facts, committed_state, exists
-from controller.fleet.revisions.history import PolicyHistory, Revision, histories_along
+from controller.fleet.revisions.history import PolicyHistory, Revision, histories_on_path
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write
@@ -185,7 +185,7 @@ def node_declaration(facts: Facts, domain: str, subject: str) -> NodeDeclaration
 def policies_on_path(facts: Facts, domain: str) -> list[PolicyAtRevision]:
     """Returns the current revisions of the policies of a domain and its ancestors, ordered by `sort_by_precedence`."""
     return policies_at_revisions(
-        (history, history.current) for history in histories_along(facts, domain)
+        (history, history.current) for history in histories_on_path(facts, domain)
     )
 
 

@@ -22,7 +22,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
 from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import histories_along
+from controller.fleet.revisions.history import histories_on_path
 from souverix.settings.applications import PURGED, REMOVALS
 
 
@@ -68,7 +68,7 @@ def declared_releases(declaration: StateDeclaration) -> frozenset[DeclaredReleas
 def stable_policies_on_path(facts: Facts, domain: str) -> list[PolicyAtRevision]:
     """Like `policies_on_path`, but returns the stable revisions, which new, retagged and moved nodes get."""
     return policies_at_revisions(
-        (history, history.stable) for history in histories_along(facts, domain)
+        (history, history.stable) for history in histories_on_path(facts, domain)
     )
 
 

@@ -1,7 +1,7 @@
-"""Approval requirements of domains: where they apply, and since when.
+"""Determines which domains require approval of changes, and since when.
 
-A requirement is not retroactive: revisions that were stable before it started stay in effect. Otherwise, turning it on
-would withdraw every policy from the domain's nodes.
+A requirement is not retroactive: revisions that were stable before it was enabled stay in effect. Otherwise, enabling
+it would withdraw every policy from the domain's nodes.
 """
 
 from __future__ import annotations
@@ -23,16 +23,27 @@ def approval_domains(facts: Facts, owner: str) -> list[str]:
 
 
 def required_since_ms(facts: Facts, domain: str) -> int | None:
-    """Returns since when a domain's nodes have been under an approval requirement, or None if they are not."""
-    requiring = domains_requiring_approval(facts, path_to(facts, domain))
-    return min((_start_ms(facts, each) for each in requiring), default=None)
+    """Returns the time since which changes to a domain's nodes have required approval, or None if they do not."""
+    requiring_domains = domains_requiring_approval(facts, path_to(facts, domain))
+    return min(
+        (_requirement_start_ms(facts, ancestor) for ancestor in requiring_domains), default=None
+    )
 
 
-def after_requirements_ms(facts: Facts, owner: str, now_ms: int) -> int:
-    """Returns the time to record for an edit or a promotion, so that a slow clock cannot exempt it from approval."""
-    return max([now_ms, *(_start_ms(facts, each) for each in approval_domains(facts, owner))])
+def clamp_to_requirements_ms(facts: Facts, owner: str, now_ms: int) -> int:
+    """Returns the timestamp for an edit or promotion: `now_ms`, or the start of an approval requirement if that is
+    later.
+
+    This prevents a slow clock from making a change appear older than the requirement, which would exempt it.
+    """
+    return max(
+        [
+            now_ms,
+            *(_requirement_start_ms(facts, domain) for domain in approval_domains(facts, owner)),
+        ]
+    )
 
 
-def _start_ms(facts: Facts, domain: str) -> int:
+def _requirement_start_ms(facts: Facts, domain: str) -> int:
     writes = facts.siblings(Key(domain, f"domains/{domain}", APPROVAL_REQUIREMENT))
-    return min((each.body().start_time.ToMilliseconds() for each in writes), default=0)
+    return min((write.body().start_time.ToMilliseconds() for write in writes), default=0)

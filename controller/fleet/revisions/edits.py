@@ -1,4 +1,4 @@
-"""Records the revision that an edit of a policy creates, and prunes the policy's history."""
+"""Records policy edits as revisions, and prunes the revision history."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 
 from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, committed_state, exists, timestamp
-from controller.fleet.revisions.approvals import after_requirements_ms, approval_domains
+from controller.fleet.revisions.approvals import approval_domains, clamp_to_requirements_ms
 from controller.fleet.revisions.history import (
     PolicyHistory,
     Revision,
-    generation_of,
     histories_in,
-    history_of,
+    parse_generation,
+    read_policy_history,
     spec_digest,
     with_snapshot,
 )
@@ -26,10 +26,10 @@ from souverix.internal.v1.facts_pb2 import Existence
 from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 
-#: Number of revisions before the stable one that are retained.
+#: The number of revisions older than the stable revision to retain.
 EARLIER_REVISIONS: Final = 10
 
-#: Maximum length of a history whose revisions never become stable. Revisions that are in effect come on top.
+#: The maximum history length if no revision becomes stable. Revisions that are still in use are retained in addition.
 MAX_REVISIONS: Final = 100
 
 #: Maximum number of authors that are remembered between two approvals.
@@ -45,9 +45,18 @@ def write_policy(
     principal: str,
     unconfirmed: bool = False,
 ) -> str:
-    """Creates, replaces or (with None) deletes a policy without any checks, and returns its latest revision ID."""
+    """Creates, replaces or deletes a policy without validation, and returns its latest revision ID.
+
+    Args:
+        proposal: The commit being drafted.
+        owner: The policy's domain.
+        policy: The policy ID.
+        spec: The new spec, or None to delete the policy.
+        principal: The author of the edit.
+        unconfirmed: Whether the write is made under autonomy, without the master-of-record.
+    """
     write = partial(proposal.write, principal=principal, unconfirmed=unconfirmed)
-    history, now_ms = history_of(proposal, owner, policy), proposal.wall_ms
+    history, now_ms = read_policy_history(proposal, owner, policy), proposal.wall_ms
     revision = draft_revision(proposal, write, history, spec, author=principal, now_ms=now_ms)
     draft_spec(proposal, write, history, spec, now_ms)
     return revision
@@ -75,14 +84,21 @@ def draft_revision(
     cause: str = "",
     skip_waves: bool = False,
 ) -> str:
-    """Records an edit in a policy's history, and returns the ID of the latest revision afterwards.
+    """Records an edit in a policy's history, and returns the resulting latest revision ID.
 
-    `facts` and `history` are from before the edit. `spec` is the new spec, or None for a deletion. An edit that keeps
-    the snapshot creates a revision only if it has a `cause`, as a retry does.
+    Args:
+        facts: The state before the edit.
+        write: Drafts one event.
+        history: The policy's history before the edit.
+        spec: The new spec, or None for a deletion.
+        author: The principal that made the edit.
+        now_ms: The current time, in milliseconds since the epoch.
+        cause: Describes a retry or an undo. If set, a revision is created even if the content is unchanged.
+        skip_waves: Whether all waves of the new revision are open from the start.
     """
     views, latest = domain_views(facts, history), history.latest
-    ids = _retained(views)
-    snapshot = _snapshot(history, spec)
+    ids = _retained_ids(views)
+    snapshot = _revision_content(history, spec)
     is_same = (
         latest is not None
         and latest.is_deletion == (spec is None)
@@ -93,15 +109,18 @@ def draft_revision(
             spec=snapshot,
             deleted=spec is None,
             author=author,
-            create_time=timestamp(after_requirements_ms(facts, history.owner, now_ms)),
+            create_time=timestamp(clamp_to_requirements_ms(facts, history.owner, now_ms)),
             cause=cause,
             release_digests=release_digests(facts, history.owner, snapshot),
             skip_waves=skip_waves,
             is_retry=is_same,
             is_from_upstream=_is_upstream_of(facts, history.owner),
-            needs_approval=snapshot.strategy.needs_approval or _passes_on_approval(latest),
+            needs_approval=snapshot.strategy.needs_approval
+            or _inherits_approval_requirement(latest),
         )
-        rollout = RolloutId(history.owner, history.policy, _new_id(facts, history, record))
+        rollout = RolloutId(
+            history.owner, history.policy, _generate_revision_id(facts, history, record)
+        )
         record.inherited_revisions.extend(_inherited_revisions(facts, history.owner, snapshot))
         write(history.owner, rollout.subject, POLICY_REVISION, record)
         ids.insert(0, rollout.revision)
@@ -111,29 +130,29 @@ def draft_revision(
     index = RevisionIndex(
         spec_digest=spec_digest(spec),
         revisions=ids,
-        losers=[each for each in history.index.losers if each in ids],
+        losers=[loser for loser in history.index.losers if loser in ids],
         authors=authors[-MAX_AUTHORS:],
     )
     write(history.owner, history.subject, POLICY_HISTORY, index)
     return ids[0]
 
 
-def snapshot_of(spec: PolicySpec) -> PolicySpec:
+def extract_snapshot(spec: PolicySpec) -> PolicySpec:
     """Returns the fields of a spec that are rolled out."""
     return with_snapshot(PolicySpec(), spec)
 
 
-def is_same_revision(one: PolicySpec, other: PolicySpec) -> bool:
-    """Returns whether an edit from one spec to the other creates no revision."""
+def is_same_revision(first: PolicySpec, second: PolicySpec) -> bool:
+    """Returns whether two specs differ only in fields that can be edited without creating a revision."""
     return (
-        snapshot_of(one) == snapshot_of(other)
-        and one.HasField("strategy") == other.HasField("strategy")
-        and one.strategy.needs_approval == other.strategy.needs_approval
+        extract_snapshot(first) == extract_snapshot(second)
+        and first.HasField("strategy") == second.HasField("strategy")
+        and first.strategy.needs_approval == second.strategy.needs_approval
     )
 
 
 def release_digests(facts: Facts, owner: str, spec: PolicySpec) -> dict[str, str]:
-    """Returns the digests to which the versions of a spec resolve now, by component."""
+    """Returns the digest that each component's version currently resolves to, by component name."""
     index = ReleaseIndex(facts)
     return {
         name: artifact.claim.digest
@@ -144,15 +163,20 @@ def release_digests(facts: Facts, owner: str, spec: PolicySpec) -> dict[str, str
 
 
 def domain_views(facts: Facts, history: PolicyHistory) -> list[PolicyHistory]:
-    """Returns a history, followed by the views of the downstream domains that have their own approval requirement."""
+    """Returns `history`, followed by the same history as seen by each downstream domain that requires approval."""
     upstream = path_to(facts, history.domain)
-    downstream = (each for each in approval_domains(facts, history.domain) if each not in upstream)
-    return [history, *(history_of(facts, history.owner, history.policy, d) for d in downstream)]
+    downstream = (
+        domain for domain in approval_domains(facts, history.domain) if domain not in upstream
+    )
+    return [
+        history,
+        *(read_policy_history(facts, history.owner, history.policy, d) for d in downstream),
+    ]
 
 
-def _snapshot(history: PolicyHistory, spec: PolicySpec | None) -> PolicySpec:
-    """Returns the content of a revision. A deletion is an empty revision under the last strategy."""
-    snapshot, source = snapshot_of(spec or PolicySpec()), spec or history.last_spec
+def _revision_content(history: PolicyHistory, spec: PolicySpec | None) -> PolicySpec:
+    """Returns the content of a new revision. A deletion has no content, but keeps the policy's last strategy."""
+    snapshot, source = extract_snapshot(spec or PolicySpec()), spec or history.last_spec
     if source.HasField("strategy"):
         snapshot.strategy.CopyFrom(source.strategy)
     return snapshot
@@ -162,10 +186,10 @@ def _inherited_revisions(facts: Facts, owner: str, spec: PolicySpec) -> list[str
     """See `RevisionRecord.inherited_revisions`."""
     versioned = _versioned_components(spec)
     return [
-        each.stable.id
+        history.stable.id
         for ancestor in path_to(facts, owner)[:-1]
-        for each in histories_in(facts, ancestor, owner)
-        if each.stable and versioned & _versioned_components(each.stable.spec)
+        for history in histories_in(facts, ancestor, owner)
+        if history.stable and versioned & _versioned_components(history.stable.spec)
     ]
 
 
@@ -173,8 +197,10 @@ def _versioned_components(spec: PolicySpec) -> set[str]:
     return {name for name, component in spec.components.items() if component.target_version}
 
 
-def _passes_on_approval(previous: Revision | None) -> bool:
-    """Returns whether the next revision needs approval in any case: clearing `needs_approval` must be approved too."""
+def _inherits_approval_requirement(previous: Revision | None) -> bool:
+    """Returns whether the next revision inherits the need for approval. Clearing `needs_approval` must be
+    approved too.
+    """
     return previous is not None and (
         previous.spec.strategy.needs_approval
         or (previous.record.needs_approval and not previous.is_approved)
@@ -182,33 +208,52 @@ def _passes_on_approval(previous: Revision | None) -> bool:
 
 
 def _is_upstream_of(facts: Facts, domain: str) -> bool:
-    """Returns whether another controller stands between this one and the nodes of a domain."""
+    """Returns whether a domain's nodes are served by a controller other than this one."""
     state = committed_state(facts)
-    records = (state.authority.records.get(each) for each in reversed(path_to(facts, domain)))
-    serving = next((each.controller for each in records if each and each.controller), "")
-    return serving != state.controller
+    records = (
+        state.authority.records.get(ancestor) for ancestor in reversed(path_to(facts, domain))
+    )
+    serving_controller = next(
+        (record.controller for record in records if record and record.controller), ""
+    )
+    return serving_controller != state.controller
 
 
 def _is_reviewed(views: list[PolicyHistory]) -> bool:
     """Returns whether all edits so far are approved, or have taken effect without needing approval."""
     latest = views[0].latest
     is_settled = latest is None or latest.is_stable or latest.marks.approval is not None
-    return is_settled and not any(each.awaits_approval for each in views)
+    return is_settled and not any(view.awaits_approval for view in views)
 
 
-def _new_id(facts: Facts, history: PolicyHistory, record: RevisionRecord) -> str:
-    """Returns an ID that differs from that of any concurrent edit, even one with the same content."""
+def _generate_revision_id(facts: Facts, history: PolicyHistory, record: RevisionRecord) -> str:
+    """Generates a revision ID that is unique even among concurrent edits with the same content."""
     state = committed_state(facts)
-    generation = 1 + max(map(generation_of, history.index.revisions), default=0)
+    generation = 1 + max(map(parse_generation, history.index.revisions), default=0)
     origin = f"{state.controller}\0{state.next_offset}\0{history.name}\0".encode()
     digest = hashlib.sha256(origin + record.SerializeToString(deterministic=True))
     return f"{generation}-{digest.hexdigest()[:8]}"
 
 
-def _retained(views: list[PolicyHistory]) -> list[str]:
-    """Returns the IDs to keep: the stable revision, later and some earlier ones, and all that a domain still uses."""
+def _retained_ids(views: list[PolicyHistory]) -> list[str]:
+    """Returns the revision IDs to retain.
+
+    These are the stable revision, newer revisions, `EARLIER_REVISIONS` older revisions, and any that a domain still
+    uses.
+    """
     history = views[0]
     ids = list(history.index.revisions)
-    recent = ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
-    in_use = {r.id for each in views for r in (each.current, each.stable, each.baseline) if r}
-    return [each for n, each in enumerate(ids) if n < min(recent, MAX_REVISIONS) or each in in_use]
+    recent_count = (
+        ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
+    )
+    in_use = {
+        revision.id
+        for view in views
+        for revision in (view.current, view.stable, view.baseline)
+        if revision
+    }
+    return [
+        revision_id
+        for index, revision_id in enumerate(ids)
+        if index < min(recent_count, MAX_REVISIONS) or revision_id in in_use
+    ]

@@ -1,12 +1,17 @@
-"""Reads the revisions of a policy, and decides which of them apply in a domain.
+"""Reads a policy's revisions, and determines which of them apply in a domain.
+
+A revision is *staged* if the policy had a rollout strategy when it was created. An unstaged revision has no waves.
 
 - The *latest* revision is the policy as written.
-- The *current* revision is the newest approved or suspended one. It defines the desired state.
-- The *stable* revision is the newest approved one that has passed all waves. An unstaged revision has no waves.
-- The *target* is the current revision, or the stable one if the current one was aborted.
-- The *baseline* is the newest approved unstaged revision. Nodes hold it without a pin.
+- The *current* revision is the newest approved or suspended revision. It defines the desired state.
+- The *stable* revision is the newest approved revision that has passed all waves.
+- The *target* is the current revision, or the stable revision if the current one was aborted.
+- The *baseline* is the newest approved unstaged revision. It is assigned to nodes without a pin.
 
-Approval requirements and stops differ between domains, so a history is always read for one domain.
+For example, if revision 1 is unstaged, 2 has finished rolling out, 3 was aborted and 4 awaits approval, then 1 is the
+baseline, 2 is both stable and the target, 3 is current, and 4 is the latest.
+
+Approval requirements, pauses and aborts differ between domains, so a history is always read for one domain.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ from controller.fleet.facts import (
     resource_name,
 )
 from controller.fleet.revisions.approvals import required_since_ms
-from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
+from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
 from federation.events.aspects import (
     APPROVAL_REQUIREMENT,
     DOMAIN_SPEC,
@@ -48,7 +53,7 @@ from souverix.internal.v1.revisions_pb2 import EmergencyOverride, RevisionIndex,
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
-#: The aspects that change a history, besides the existence of policies and the specs of domains.
+#: The aspects that affect a policy history, in addition to policy existence and domain specs.
 REVISION_ASPECTS: Final[frozenset[Aspect]] = frozenset(
     {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, APPROVAL_REQUIREMENT}
 )
@@ -75,13 +80,13 @@ class Revision:
     marks: Marks
     #: Whether the revision lost a conflict.
     is_loser: bool
-    #: Since when the domain has required approval of such a revision. None if it does not.
+    #: When the domain started to require approval for this kind of revision, or None if it does not require it.
     required_since_ms: int | None
 
     @property
     def generation(self) -> int:
-        """The number in the ID. Concurrent edits can share it."""
-        return generation_of(self.id)
+        """The revision number at the start of the ID. Concurrent edits can have the same number."""
+        return parse_generation(self.id)
 
     @property
     def rollout(self) -> RolloutId:
@@ -95,7 +100,7 @@ class Revision:
 
     @cached_property
     def is_staged(self) -> bool:
-        """Whether the policy had a strategy."""
+        """Whether the policy had a rollout strategy when the revision was created."""
         return self.spec.HasField("strategy")
 
     @property
@@ -105,7 +110,7 @@ class Revision:
 
     @property
     def is_retry(self) -> bool:
-        """Whether the revision repeats the previous one for the nodes on which that failed."""
+        """Whether the revision repeats the previous revision in order to retry failed nodes."""
         return self.record.is_retry
 
     @property
@@ -115,13 +120,15 @@ class Revision:
 
     @cached_property
     def time_ms(self) -> int:
-        """When the revision was approved, or else written."""
+        """The approval time, or the creation time if the revision has no approval."""
         approval = self.marks.approval
         return (approval.approve_time if approval else self.record.create_time).ToMilliseconds()
 
     @cached_property
     def stable_ms(self) -> int | None:
-        """Since when the revision has had no wave left to pass, whether or not it is approved."""
+        """When the revision passed its last wave (or was created, if unstaged), regardless of approval. None until
+        then.
+        """
         return self.marks.stable_ms if self.is_staged else self.record.create_time.ToMilliseconds()
 
     @property
@@ -181,13 +188,13 @@ class PolicyHistory:
     last_spec: PolicySpec
     exists: bool
     index: RevisionIndex
-    #: The retained revisions that have arrived here, newest first.
+    #: The retained revisions that have been replicated to this controller, newest first.
     revisions: tuple[Revision, ...]
     _specs: dict[str, PolicySpec] = field(default_factory=dict, repr=False)
 
     @property
     def subject(self) -> str:
-        """The subject of the policy's facts."""
+        """The subject under which the policy is stored."""
         return f"policies/{self.policy}"
 
     @cached_property
@@ -213,12 +220,12 @@ class PolicyHistory:
     @cached_property
     def stable(self) -> Revision | None:
         """The newest stable revision."""
-        return next((each for each in self._eligible() if each.is_stable), None)
+        return next((revision for revision in self._eligible() if revision.is_stable), None)
 
     @cached_property
     def baseline(self) -> Revision | None:
         """The newest approved unstaged revision."""
-        return next((each for each in self._eligible() if not each.is_staged), None)
+        return next((revision for revision in self._eligible() if not revision.is_staged), None)
 
     @cached_property
     def target(self) -> Revision | None:
@@ -232,7 +239,7 @@ class PolicyHistory:
 
     @cached_property
     def strategy(self) -> RolloutStrategy:
-        """The effective strategy: the one in the spec, unless that awaits approval."""
+        """The effective strategy. A strategy change that awaits approval is not effective yet."""
         current = self.current
         if current is None or (current is self.latest and not current.is_under_review):
             return self.last_spec.strategy
@@ -250,7 +257,9 @@ class PolicyHistory:
 
     @property
     def with_releases(self) -> tuple[Revision, ...]:
-        """The revisions whose releases are kept: all retained ones, until the policy's deletion is stable."""
+        """The revisions whose releases must be kept: all retained revisions, until the policy's deletion has rolled
+        out.
+        """
         return () if not self.exists and self.stable is self.latest else self.revisions
 
     @property
@@ -261,21 +270,21 @@ class PolicyHistory:
             return authors
         if (emergency := latest.marks.emergency) and emergency != latest.marks.approved_emergency:
             authors.add(emergency.principal)
-        # A requirement that was unknown at the last edit may hold the revision back in another domain.
+        # Another domain may block the revision with an approval requirement that was unknown at the last edit.
         if not (latest.is_under_review and latest.is_approved):
             authors.add(latest.record.author)
         return authors
 
     def find(self, revision_id: str) -> Revision | None:
-        """Returns a retained revision, or None. `revision_of` also finds the others."""
-        return next((each for each in self.revisions if each.id == revision_id), None)
+        """Returns a retained revision, or None. Use `read_revision` to find pruned revisions as well."""
+        return next((revision for revision in self.revisions if revision.id == revision_id), None)
 
-    def is_older(self, one: Revision, other: Revision) -> bool:
-        """Returns whether `one` precedes `other`."""
-        ids = [each.id for each in self.revisions]
-        if one.id in ids and other.id in ids:
-            return ids.index(one.id) > ids.index(other.id)
-        return (one.generation, one.id in ids) < (other.generation, other.id in ids)
+    def is_older(self, revision: Revision, other: Revision) -> bool:
+        """Returns whether `revision` is older than `other`."""
+        ids = [retained.id for retained in self.revisions]
+        if revision.id in ids and other.id in ids:
+            return ids.index(revision.id) > ids.index(other.id)
+        return (revision.generation, revision.id in ids) < (other.generation, other.id in ids)
 
     def spec_of(self, revision: Revision) -> PolicySpec:
         """Returns the snapshot of a revision, combined with the fields that apply immediately."""
@@ -287,27 +296,30 @@ class PolicyHistory:
     def _eligible(self) -> Iterator[Revision]:
         """Yields the revisions that nodes may run, newest first.
 
-        A conflict loser counts as an earlier edit, because nodes may already run it. The exception is an unstaged edit
-        from upstream: it had not reached the nodes, and would now reach them all at once although it lost.
+        A revision that lost a conflict is treated as an earlier edit, because nodes may already be running it. The
+        exception is an unstaged edit from upstream. It never reached the nodes, and including it would apply a losing
+        edit to all of them simultaneously.
         """
-        for each in self.revisions:
-            is_discarded = each.is_loser and each.record.is_from_upstream and not each.is_staged
-            if (each.is_approved or each.is_suspended) and not is_discarded:
-                yield each
+        for revision in self.revisions:
+            is_discarded = (
+                revision.is_loser and revision.record.is_from_upstream and not revision.is_staged
+            )
+            if (revision.is_approved or revision.is_suspended) and not is_discarded:
+                yield revision
 
 
-def history_of(facts: Facts, owner: str, policy: str, domain: str = "") -> PolicyHistory:
-    """Returns the history of a policy as `domain` sees it; by default, as the policy's own domain does.
+def read_policy_history(facts: Facts, owner: str, policy: str, domain: str = "") -> PolicyHistory:
+    """Returns a policy's history as seen from `domain`, which defaults to the policy's own domain, `owner`.
 
-    The result is cached: the same object is returned until one of the facts behind it changes.
+    The result is cached: the same object is returned until one of the underlying records changes.
     """
     domain = domain or owner
     cache = _CACHES.setdefault(committed_state(facts).table, {})
     cached = cache.get((owner, policy, domain))
     if cached is not None and cached[1].are_same_in(facts):
         return cached[0]
-    recorder = _Recorder(facts, domain)
-    history = _read(recorder, owner, policy, domain)
+    recorder = _ReadRecorder(facts, domain)
+    history = _build_history(recorder, owner, policy, domain)
     if recorder.inputs.are_same_in(committed_state(facts)):
         cache[owner, policy, domain] = history, recorder.inputs
     return history
@@ -316,23 +328,29 @@ def history_of(facts: Facts, owner: str, policy: str, domain: str = "") -> Polic
 def histories_in(facts: Facts, owner: str, domain: str = "") -> list[PolicyHistory]:
     """Returns the histories of the committed policies of `owner`, including deleted ones, ordered by ID."""
     subjects = sorted(committed_state(facts).subjects_of(owner, "policies"))
-    return [history_of(facts, owner, each.partition("/")[2], domain) for each in subjects]
+    return [
+        read_policy_history(facts, owner, subject.partition("/")[2], domain) for subject in subjects
+    ]
 
 
-def histories_along(facts: Facts, domain: str) -> list[PolicyHistory]:
+def histories_on_path(facts: Facts, domain: str) -> list[PolicyHistory]:
     """Returns the histories of all policies that a domain declares or inherits, from the root down."""
-    return [each for owner in path_to(facts, domain) for each in histories_in(facts, owner, domain)]
+    return [
+        history
+        for owner in path_to(facts, domain)
+        for history in histories_in(facts, owner, domain)
+    ]
 
 
-def revision_of(facts: Facts, history: PolicyHistory, revision_id: str) -> Revision | None:
-    """Returns any revision of a policy, retained or not, or None if it has not arrived here."""
+def read_revision(facts: Facts, history: PolicyHistory, revision_id: str) -> Revision | None:
+    """Returns a policy revision, even if it was pruned, or None if it has not been replicated to this controller."""
     return history.find(revision_id) or next(
-        _revisions(facts, history.owner, history.policy, history.domain, [revision_id]), None
+        _read_revisions(facts, history.owner, history.policy, history.domain, [revision_id]), None
     )
 
 
-def policy_of_key(key: Key) -> tuple[str, str] | None:
-    """Returns the domain and ID of the policy that a key belongs to, or None. Marks can also belong to a job."""
+def policy_for_key(key: Key) -> tuple[str, str] | None:
+    """Returns the domain and ID of the policy that a key belongs to, or None. For a job's marks, returns the job's."""
     kind, _, rest = key.subject.partition("/")
     if kind in ("policies", "revisions"):
         return key.domain, rest.partition(".")[0]
@@ -342,18 +360,22 @@ def policy_of_key(key: Key) -> tuple[str, str] | None:
     return None
 
 
-def keys_of(state: FederationState, domain: str) -> list[Key]:
+def history_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns all keys in a domain from which histories are read."""
     keys: list[Key] = [
-        Key(domain, f"domains/{domain}", each)
-        for each in (DOMAIN_SPEC, EXISTENCE, APPROVAL_REQUIREMENT)
+        Key(domain, f"domains/{domain}", aspect)
+        for aspect in (DOMAIN_SPEC, EXISTENCE, APPROVAL_REQUIREMENT)
     ]
     for kind, aspects in (
         ("policies", (EXISTENCE, POLICY, POLICY_HISTORY)),
         ("revisions", (POLICY_REVISION, ROLLOUT_MARKS)),
         ("stops", (ROLLOUT_MARKS,)),
     ):
-        keys += (Key(domain, s, each) for s in state.subjects_of(domain, kind) for each in aspects)
+        keys += (
+            Key(domain, subject, aspect)
+            for subject in state.subjects_of(domain, kind)
+            for aspect in aspects
+        )
     return keys
 
 
@@ -373,26 +395,26 @@ def spec_digest(spec: PolicySpec | None) -> bytes:
     return hashlib.sha256(spec.SerializeToString(deterministic=True)).digest()[:16]
 
 
-def generation_of(revision_id: str) -> int:
+def parse_generation(revision_id: str) -> int:
     """Returns the number in a revision ID, or 0 if the ID is malformed."""
     digits = revision_id.partition("-")[0]
     return int(digits) if digits.isdecimal() and len(digits) < 20 else 0
 
 
-def _read(facts: Facts, owner: str, policy: str, domain: str) -> PolicyHistory:
+def _build_history(facts: Facts, owner: str, policy: str, domain: str) -> PolicyHistory:
     subject = f"policies/{policy}"
     spec = POLICY.read(facts, owner, subject)
     is_live = spec is not None and exists(facts, owner, subject)
     writes = facts.siblings(Key(owner, subject, POLICY_HISTORY))
-    index = _merged_index(writes, spec if is_live else None)
-    revisions = tuple(_revisions(facts, owner, policy, domain, index.revisions, index.losers))
+    index = _merge_indexes(writes, spec if is_live else None)
+    revisions = tuple(_read_revisions(facts, owner, policy, domain, index.revisions, index.losers))
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
         # The last spec may be from an edit that lost against the deletion.
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
     return PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions)
 
 
-def _revisions(
+def _read_revisions(
     facts: Facts,
     owner: str,
     policy: str,
@@ -400,43 +422,51 @@ def _revisions(
     ids: Iterable[str],
     losers: Iterable[str] = (),
 ) -> Iterator[Revision]:
-    since_ms, lost = {each: required_since_ms(facts, each) for each in (owner, domain)}, set(losers)
-    for each in ids:
-        rollout = RolloutId(owner, policy, each)
+    since_ms, loser_ids = (
+        {name: required_since_ms(facts, name) for name in (owner, domain)},
+        set(losers),
+    )
+    for revision_id in ids:
+        rollout = RolloutId(owner, policy, revision_id)
         if write := facts.winner(Key(owner, rollout.subject, POLICY_REVISION)):
-            record, marks = write.body(), marks_of(facts, rollout, domain)
-            # A downstream domain must not be able to hold back an enforced policy.
-            requiring = owner if record.spec.enforced else domain
-            yield Revision(*rollout, record, marks, each in lost, since_ms[requiring])
+            record, marks = write.body(), read_marks(facts, rollout, domain)
+            # A downstream domain must not be able to block an enforced policy.
+            approval_domain = owner if record.spec.enforced else domain
+            yield Revision(
+                *rollout, record, marks, revision_id in loser_ids, since_ms[approval_domain]
+            )
 
 
-def _merged_index(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:
-    """Merges the indexes of concurrent edits, as if the losing edits had come before the one that wrote `spec`.
+def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:
+    """Merges the revision indexes of concurrent edits, ordering the losing edits before the edit that wrote `spec`.
 
-    The winner is recognized by its spec, so the order follows whichever conflict strategy chose that spec.
+    For example, if the winner has [3a, 2, 1] and the loser has [3b, 2, 1], newest first, the result is [3a, 3b, 2, 1].
+    The winner is identified by its spec digest, so the order is consistent with any conflict strategy.
     """
-    indexes = [each.body() for each in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)]
+    indexes = [
+        write.body() for write in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)
+    ]
     if len(indexes) < 2:
         return indexes[0] if indexes else RevisionIndex()
     digest = spec_digest(spec)
-    winner, *others = sorted(indexes, key=lambda each: each.spec_digest != digest)
-    order, losers = list(winner.revisions), {lost for each in indexes for lost in each.losers}
+    winner, *others = sorted(indexes, key=lambda index: index.spec_digest != digest)
+    order, losers = list(winner.revisions), {loser for index in indexes for loser in index.losers}
     for other in others:
         ids = list(other.revisions)
-        fork = next((n for n, each in enumerate(ids) if each in order), len(ids))
+        fork = next((n for n, revision_id in enumerate(ids) if revision_id in order), len(ids))
         position = max(1, order.index(ids[fork])) if fork < len(ids) else len(order)
         order[position:position] = ids[:fork]
         losers.update(ids[:fork])
     return RevisionIndex(
         spec_digest=winner.spec_digest,
         revisions=order,
-        losers=[each for each in order[1:] if each in losers],
-        authors=dict.fromkeys(author for each in (*others, winner) for author in each.authors),
+        losers=[revision_id for revision_id in order[1:] if revision_id in losers],
+        authors=dict.fromkeys(author for index in (*others, winner) for author in index.authors),
     )
 
 
-class _Inputs:
-    """The facts from which a history was computed."""
+class _HistoryInputs:
+    """The records that a history was computed from, used to validate the cache."""
 
     def __init__(self, domain: str, path: Iterable[str]) -> None:
         self.siblings: dict[Key, Siblings] = {}
@@ -446,7 +476,7 @@ class _Inputs:
         self._verified_offset = -1
 
     def are_same_in(self, facts: Facts) -> bool:
-        """Returns whether `facts` would give the same history. The committed state is compared once per commit."""
+        """Returns whether the inputs are unchanged in `facts`. The committed state is compared only once per commit."""
         state = committed_state(facts)
         if not isinstance(facts, FederationState | StateScan):
             return self._match(facts)
@@ -462,12 +492,12 @@ class _Inputs:
         )
 
 
-class _Recorder:
-    """`Facts` that remember what was read from them."""
+class _ReadRecorder:
+    """A `Facts` wrapper that records every read."""
 
     def __init__(self, facts: Facts, domain: str) -> None:
         self.state, self.authority = committed_state(facts), get_authority_table(facts)
-        self.inputs = _Inputs(domain, self.authority.path_of(domain) or ())
+        self.inputs = _HistoryInputs(domain, self.authority.path_of(domain) or ())
         self._facts = facts
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
@@ -485,5 +515,5 @@ class _Recorder:
 
 #: The histories of each state, by owner, policy and domain. A rebuilt state has a new table, and so an empty cache.
 _CACHES: Final = WeakKeyDictionary[
-    SubjectTable, dict[tuple[str, str, str], tuple[PolicyHistory, _Inputs]]
+    SubjectTable, dict[tuple[str, str, str], tuple[PolicyHistory, _HistoryInputs]]
 ]()

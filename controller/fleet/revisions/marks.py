@@ -1,10 +1,11 @@
-"""Marks record the decisions about one rollout: approved, stable, paused, aborted, resumed.
+"""Marks record the decisions about one rollout: approved, stable, paused, aborted or resumed.
 
-Marks only accumulate, so concurrent decisions never conflict. A resume names the stops that it lifts, and so cannot
-lift a pause that its author had not seen. A downstream domain records stops in its own stream, also while it is
-disconnected. Its ancestors adopt them, which is how the other domains learn of them.
+Marks only accumulate, so concurrent decisions never conflict. A *stop* is a pause or an abort. A resume lists the IDs
+of the stops that it clears, so it cannot clear a pause that its author had not seen. A downstream domain records stops
+in its own event stream, even while it is disconnected. Its ancestors then *adopt* (copy) these stops, which propagates
+them to the other domains.
 
-The functions that change marks return a `Draft` for the caller to write.
+The functions that change marks return a `MarksDraft` for the caller to write.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from controller.fleet.facts import (
     optional_ms,
     timestamp,
 )
-from controller.fleet.revisions.approvals import after_requirements_ms
+from controller.fleet.revisions.approvals import clamp_to_requirements_ms
 from federation.events.aspects import ROLLOUT_MARKS
 from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1.revisions_pb2 import (
@@ -38,7 +39,7 @@ MAX_REASON_LENGTH: Final = 2000
 #: Drafts one event, given its domain, subject, aspect and body.
 Writer = Callable[[str, str, Aspect[Any], Any], object]
 
-Draft = tuple[Key[RolloutMarks], RolloutMarks]
+MarksDraft = tuple[Key[RolloutMarks], RolloutMarks]
 
 
 class RolloutId(NamedTuple):
@@ -72,7 +73,7 @@ class Marks(NamedTuple):
 
     approval: RolloutApproval | None
     stable_ms: int | None
-    #: The stops that have not been lifted: aborts first, then the oldest first.
+    #: The active pauses and aborts. Aborts come first, and each kind is sorted oldest first.
     stops: tuple[RolloutStop, ...]
     resumes: int
     retries: int
@@ -87,7 +88,7 @@ class Marks(NamedTuple):
     @property
     def has_abort(self) -> bool:
         """Whether an abort is active."""
-        return any(each.abort for each in self.stops)
+        return any(stop.abort for stop in self.stops)
 
     @property
     def approved_emergency(self) -> EmergencyOverride | None:
@@ -96,9 +97,9 @@ class Marks(NamedTuple):
         return approval.emergency if approval and approval.HasField("emergency") else None
 
 
-def marks_of(facts: Facts, rollout: RolloutId, domain: str = "") -> Marks:
+def read_marks(facts: Facts, rollout: RolloutId, domain: str = "") -> Marks:
     """Returns the owner's marks, with the stops of the domains on the path down to `domain`."""
-    marks = _merged(facts, rollout.key_in(rollout.owner))
+    marks = _merge_marks(facts, rollout.key_in(rollout.owner))
     path = path_to(facts, domain) if domain else ()
     downstream = path[path.index(rollout.owner) + 1 :] if rollout.owner in path else ()
     _add_stops(marks, _stops_in(facts, rollout, downstream))
@@ -114,7 +115,7 @@ def marks_of(facts: Facts, rollout: RolloutId, domain: str = "") -> Marks:
     )
 
 
-def stopped(
+def draft_stop(
     facts: Facts,
     rollout: RolloutId,
     domain: str,
@@ -124,8 +125,22 @@ def stopped(
     reason: str,
     principal: str,
     now_ms: int,
-) -> Draft | None:
-    """Pauses or aborts a rollout in a domain. Returns None if `cause` has stopped it there before, even if resumed."""
+) -> MarksDraft | None:
+    """Drafts a pause or an abort of a rollout.
+
+    Args:
+        facts: The state to read.
+        rollout: The rollout to stop.
+        domain: The domain that records the stop.
+        cause: A deduplication key.
+        abort: Whether to abort instead of pausing.
+        reason: The explanation shown to users.
+        principal: The user or controller that stops the rollout.
+        now_ms: The current time, in milliseconds since the epoch.
+
+    Returns:
+        The draft, or None if the domain has already recorded this stop, even if the rollout was resumed since.
+    """
     digest = hashlib.sha256(f"{domain}\0{cause}\0{abort}".encode()).digest()
     stop = RolloutStop(
         id=int.from_bytes(digest[:8], "big"),
@@ -138,21 +153,21 @@ def stopped(
     return _with_stops(facts, rollout, domain, [stop])
 
 
-def adopted(facts: Facts, rollout: RolloutId, domain: str) -> Draft | None:
-    """Copies the stops of a domain's descendants into the domain. Returns None if there are no new ones."""
-    return _with_stops(facts, rollout, domain, _stops_below(facts, rollout, domain))
+def draft_adoption(facts: Facts, rollout: RolloutId, domain: str) -> MarksDraft | None:
+    """Drafts a copy of the descendants' pauses and aborts in `domain`. Returns None if there are no new ones."""
+    return _with_stops(facts, rollout, domain, _descendant_stops(facts, rollout, domain))
 
 
-def resumed(
+def draft_resume(
     facts: Facts, rollout: RolloutId, *, is_stable: bool = False, retry: bool = False
-) -> Draft:
-    """Lifts every pause that is known here, including the aborts of a revision that `is_stable`.
+) -> MarksDraft:
+    """Drafts a resume that clears every pause known to this controller.
 
-    With `retry`, a job also runs again on the nodes where it failed.
+    If `is_stable` is true, aborts are cleared too. If `retry` is true, a job runs again on the nodes where it failed.
     """
     key, marks = _owner_marks(facts, rollout)
-    _add_stops(marks, _stops_below(facts, rollout, rollout.owner))
-    for stop in [each for each in marks.stops if is_stable or not each.abort]:
+    _add_stops(marks, _descendant_stops(facts, rollout, rollout.owner))
+    for stop in [active for active in marks.stops if is_stable or not active.abort]:
         marks.resumed_stops.append(stop.id)
         marks.stops.remove(stop)
     marks.resumes += 1
@@ -160,19 +175,19 @@ def resumed(
     return key, marks
 
 
-def promoted(facts: Facts, rollout: RolloutId, now_ms: int) -> Draft | None:
-    """Marks a rollout as stable. Returns None if it already is."""
+def draft_promotion(facts: Facts, rollout: RolloutId, now_ms: int) -> MarksDraft | None:
+    """Drafts the mark that makes a rollout stable. Returns None if it is already stable."""
     key, marks = _owner_marks(facts, rollout)
     if marks.HasField("stable_time"):
         return None
-    marks.stable_time.FromMilliseconds(after_requirements_ms(facts, rollout.owner, now_ms))
+    marks.stable_time.FromMilliseconds(clamp_to_requirements_ms(facts, rollout.owner, now_ms))
     return key, marks
 
 
-def approved(
+def draft_approval(
     facts: Facts, rollout: RolloutId, approver: str, strategy: RolloutStrategy, now_ms: int
-) -> Draft:
-    """Approves a rollout together with `strategy` and its present emergency override."""
+) -> MarksDraft:
+    """Drafts an approval that covers the rollout, `strategy`, and the current emergency override."""
     key, marks = _owner_marks(facts, rollout)
     approval = RolloutApproval(
         approver=approver,
@@ -184,73 +199,81 @@ def approved(
     return key, marks
 
 
-def overridden(facts: Facts, rollout: RolloutId, emergency: EmergencyOverride) -> Draft:
-    """Declares an emergency override for a rollout."""
+def draft_emergency_override(
+    facts: Facts, rollout: RolloutId, emergency: EmergencyOverride
+) -> MarksDraft:
+    """Drafts an emergency override for a rollout."""
     key, marks = _owner_marks(facts, rollout)
     marks.emergency.CopyFrom(emergency)
     return key, marks
 
 
-def exempted(facts: Facts, rollout: RolloutId) -> Draft:
-    """Exempts a revision from the approval requirements of domains."""
+def draft_exemption(facts: Facts, rollout: RolloutId) -> MarksDraft:
+    """Drafts a mark that exempts a revision from domain approval requirements."""
     key, marks = _owner_marks(facts, rollout)
     marks.is_exempt = True
     return key, marks
 
 
-def _owner_marks(facts: Facts, rollout: RolloutId) -> Draft:
+def _owner_marks(facts: Facts, rollout: RolloutId) -> MarksDraft:
     key = rollout.key_in(rollout.owner)
-    return key, _merged(facts, key)
+    return key, _merge_marks(facts, key)
 
 
-def _merged(facts: Facts, key: Key[RolloutMarks]) -> RolloutMarks:
+def _merge_marks(facts: Facts, key: Key[RolloutMarks]) -> RolloutMarks:
     """Combines the concurrent values of a key into a new message."""
-    values = [each.body() for each in sorted(facts.siblings(key), key=lambda w: (w.stamp, w.dot))]
+    values = [write.body() for write in sorted(facts.siblings(key), key=lambda w: (w.stamp, w.dot))]
     if len(values) < 2:
         return values[0] if values else RolloutMarks()
 
-    def present(field: Any) -> list[Any]:
-        return [getattr(each, field) for each in values if each.HasField(field)]
+    def collect_field(field: Any) -> list[Any]:
+        return [getattr(value, field) for value in values if value.HasField(field)]
 
     merged = RolloutMarks(
         approval=max(
-            present("approval"), key=lambda a: a.approve_time.ToMilliseconds(), default=None
+            collect_field("approval"), key=lambda a: a.approve_time.ToMilliseconds(), default=None
         ),
-        stable_time=min(present("stable_time"), key=lambda t: t.ToMilliseconds(), default=None),
-        resumed_stops=sorted({stop for each in values for stop in each.resumed_stops}),
-        resumes=max(each.resumes for each in values),
-        retries=max(each.retries for each in values),
-        emergency=next(reversed(present("emergency")), None),
-        is_exempt=any(each.is_exempt for each in values),
+        stable_time=min(
+            collect_field("stable_time"), key=lambda t: t.ToMilliseconds(), default=None
+        ),
+        resumed_stops=sorted({stop for value in values for stop in value.resumed_stops}),
+        resumes=max(value.resumes for value in values),
+        retries=max(value.retries for value in values),
+        emergency=next(reversed(collect_field("emergency")), None),
+        is_exempt=any(value.is_exempt for value in values),
     )
-    _add_stops(merged, (stop for each in values for stop in each.stops))
+    _add_stops(merged, (stop for value in values for stop in value.stops))
     return merged
 
 
 def _add_stops(marks: RolloutMarks, stops: Iterable[RolloutStop]) -> None:
-    known = {*marks.resumed_stops, *(each.id for each in marks.stops)}
-    marks.stops.extend({each.id: each for each in stops if each.id not in known}.values())
+    known_ids = {*marks.resumed_stops, *(stop.id for stop in marks.stops)}
+    marks.stops.extend({stop.id: stop for stop in stops if stop.id not in known_ids}.values())
 
 
 def _with_stops(
     facts: Facts, rollout: RolloutId, domain: str, stops: Iterable[RolloutStop]
-) -> Draft | None:
-    """Adds stops to a domain's marks, and drops the lifted ones.
+) -> MarksDraft | None:
+    """Adds stops to a domain's marks, and removes stops that were resumed. Returns None if no stop was added.
 
-    A descendant's stop is skipped if an equally strict one is active, so that the marks stay small in a large fleet.
+    A descendant's stop is skipped if an equally strict stop is active, so that the marks stay small in a large fleet.
     """
     key = rollout.key_in(domain)
-    marks, lifted = _merged(facts, key), set(_owner_marks(facts, rollout)[1].resumed_stops)
-    active = [each for each in marks.stops if each.id not in lifted]
-    count = len(active)
+    marks, resumed_ids = (
+        _merge_marks(facts, key),
+        set(_owner_marks(facts, rollout)[1].resumed_stops),
+    )
+    active = [existing for existing in marks.stops if existing.id not in resumed_ids]
+    previous_count = len(active)
     for stop in stops:
         is_adopted = stop.domain != domain
         is_redundant = any(
-            each.id == stop.id or (is_adopted and each.abort >= stop.abort) for each in active
+            existing.id == stop.id or (is_adopted and existing.abort >= stop.abort)
+            for existing in active
         )
-        if not is_redundant and stop.id not in lifted:
+        if not is_redundant and stop.id not in resumed_ids:
             active.append(stop)
-    if len(active) == count:
+    if len(active) == previous_count:
         return None
     added = RolloutMarks(stops=active)
     marks.ClearField("stops")
@@ -258,15 +281,17 @@ def _with_stops(
     return key, marks
 
 
-def _stops_below(facts: Facts, rollout: RolloutId, domain: str) -> list[RolloutStop]:
+def _descendant_stops(facts: Facts, rollout: RolloutId, domain: str) -> list[RolloutStop]:
     tree = get_authority_table(facts)
     writers = committed_state(facts).domains_of_subject.get(rollout.stops_subject, ())
-    below = sorted(each for each in writers if each != domain and tree.is_within(each, domain))
-    return _stops_in(facts, rollout, below)
+    descendants = sorted(
+        writer for writer in writers if writer != domain and tree.is_within(writer, domain)
+    )
+    return _stops_in(facts, rollout, descendants)
 
 
 def _stops_in(facts: Facts, rollout: RolloutId, domains: Iterable[str]) -> list[RolloutStop]:
-    """Returns the stops of downstream domains. Each is attributed to its actual writer, whatever it claims."""
+    """Returns the stops recorded in `domains`. The stored principal is untrusted, so the writing controller is used."""
     return [
         RolloutStop(
             id=stop.id,

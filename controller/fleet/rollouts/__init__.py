@@ -1,1 +1,1 @@
-"""Rollouts: strategies, gates, user controls and jobs. Does no I/O."""
+"""Rollout strategies, gates, user actions and jobs. This package performs no I/O."""

@@ -1,4 +1,4 @@
-"""What users do to the rollout of a policy: approve, pause, resume, abort, retry, undo and override."""
+"""User actions on a policy rollout: approve, pause, resume, abort, retry, undo and override."""
 
 from __future__ import annotations
 
@@ -7,16 +7,21 @@ from dataclasses import dataclass
 
 from controller.fleet.facts import Facts
 from controller.fleet.revisions import marks
-from controller.fleet.revisions.edits import domain_views, draft_revision, draft_spec, snapshot_of
+from controller.fleet.revisions.edits import (
+    domain_views,
+    draft_revision,
+    draft_spec,
+    extract_snapshot,
+)
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
-from controller.fleet.revisions.marks import Draft, RolloutId, Writer
-from controller.fleet.rollouts.gates import changed_release
+from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
+from controller.fleet.rollouts.gates import describe_changed_release
 from federation.errors import NotFound, WrongState
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 from souverix.v1 import rollout_pb2
 
 
-def control(
+def draft_policy_action(
     facts: Facts,
     write: Writer,
     history: PolicyHistory,
@@ -32,9 +37,11 @@ def control(
     """
     if history.latest is None:
         raise NotFound(
-            f"{history.name} is not known here", subject=history.name, domain=history.owner
+            f"{history.name} was not found on this controller",
+            subject=history.name,
+            domain=history.owner,
         )
-    action = _Action(facts, write, history, history.latest, request, principal, now_ms)
+    action = _PolicyAction(facts, write, history, history.latest, request, principal, now_ms)
     handlers: dict[int, Callable[[], str]] = {
         rollout_pb2.ROLLOUT_ACTION_APPROVE: action.approve,
         rollout_pb2.ROLLOUT_ACTION_PAUSE: lambda: action.stop(history.target),
@@ -50,30 +57,38 @@ def control(
 def undo_target(history: PolicyHistory) -> Revision | None:
     """Returns the revision that an undo restores by default: the newest usable one with different content."""
     return _first(
-        each
-        for each in history.revisions
-        if each.is_approved
-        and not (each.is_aborted or each.is_loser)
-        and _differ(each, history.revisions[0])
+        revision
+        for revision in history.revisions
+        if revision.is_approved
+        and not (revision.is_aborted or revision.is_loser)
+        and _has_different_content(revision, history.revisions[0])
     )
 
 
-def stopped_by_user(
+def draft_user_stop(
     facts: Facts,
     rollout: RolloutId,
     request: rollout_pb2.ControlRolloutRequest,
     principal: str,
     now_ms: int,
-) -> Draft | None:
-    """Pauses or aborts the rollout of a revision or job, as a request asks.
+) -> MarksDraft | None:
+    """Drafts a user's pause or abort of a policy or job rollout.
 
-    The stop replaces the user's earlier one of the same kind. It has a new ID, so a concurrent resume does not lift it.
+    The stop replaces the same user's earlier stop of the same kind. It has a new ID, so a concurrent resume does not
+    clear it.
+
+    Args:
+        facts: The state to read.
+        rollout: The rollout to stop.
+        request: Provides the action (pause or abort) and the reason.
+        principal: The requesting user.
+        now_ms: The current time, in milliseconds since the epoch.
     """
-    draft = marks.stopped(
+    draft = marks.draft_stop(
         facts,
         rollout,
         rollout.owner,
-        cause=f"{principal} {now_ms} {marks.marks_of(facts, rollout).resumes}",
+        cause=f"{principal} {now_ms} {marks.read_marks(facts, rollout).resumes}",
         abort=request.action == rollout_pb2.ROLLOUT_ACTION_ABORT,
         reason=request.reason,
         principal=principal,
@@ -82,15 +97,15 @@ def stopped_by_user(
     if draft is not None:
         stops = draft[1].stops
         *earlier, added = stops
-        for each in earlier:
-            if (each.principal, each.abort) == (principal, added.abort):
-                stops.remove(each)
+        for stop in earlier:
+            if (stop.principal, stop.abort) == (principal, added.abort):
+                stops.remove(stop)
     return draft
 
 
 @dataclass(frozen=True)
-class _Action:
-    """One request. Each public method drafts an action, and returns a revision ID like `control`."""
+class _PolicyAction:
+    """Handles one ControlRollout request. Each public method drafts an action and returns the affected revision ID."""
 
     facts: Facts
     write: Writer
@@ -101,12 +116,12 @@ class _Action:
     now_ms: int
 
     def approve(self) -> str:
-        """Approves the latest revision with the present strategy."""
+        """Approves the latest revision together with the current strategy."""
         self._require_latest()
-        if reason := changed_release(self.facts, self.latest):
+        if reason := describe_changed_release(self.facts, self.latest):
             raise self._rejected(reason)
         strategy = self.history.last_spec.strategy
-        draft = marks.approved(
+        draft = marks.draft_approval(
             self.facts, self.latest.rollout, self.principal, strategy, self.now_ms
         )
         return self._mark(self.latest, draft)
@@ -116,8 +131,8 @@ class _Action:
         self._require_latest()
         if not self.latest.is_staged:
             raise self._rejected(
-                "an emergency override covers only a staged rollout; add a strategy to the policy, run "
-                f"{self._command('retry')}, and override the new revision"
+                "an emergency override requires a rollout strategy; add a strategy to the policy, "
+                f"run {self._command('retry')}, and override the new revision"
             )
         if self.latest.is_aborted:
             raise self._rejected(
@@ -128,23 +143,30 @@ class _Action:
         emergency = EmergencyOverride(
             reason=self.request.reason, domain=domain, principal=self.principal
         )
-        return self._mark(self.latest, marks.overridden(self.facts, self.latest.rollout, emergency))
+        return self._mark(
+            self.latest, marks.draft_emergency_override(self.facts, self.latest.rollout, emergency)
+        )
 
     def stop(self, default: Revision | None) -> str:
-        """Pauses or aborts a revision. If `default` has finished and an edit awaits approval, that edit is meant."""
+        """Pauses or aborts the requested revision, or `default` if the request specifies none.
+
+        If `default` is already stable and a newer revision awaits approval, the newer revision is stopped instead.
+        """
         if default is None or (default.is_stable and not self.latest.is_approved):
             default = self.latest
         revision = self._named() or default
         self._require_staged(revision)
-        draft = stopped_by_user(
+        draft = draft_user_stop(
             self.facts, revision.rollout, self.request, self.principal, self.now_ms
         )
         return self._mark(revision, draft)
 
     def resume(self) -> str:
-        """Lifts the pauses of a revision; by default, of the one that is holding nodes back."""
-        targets = (each.target for each in domain_views(self.facts, self.history))
-        paused = _first(each for each in (*targets, self.latest) if each and each.is_paused)
+        """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
+        targets = (view.target for view in domain_views(self.facts, self.history))
+        paused = _first(
+            candidate for candidate in (*targets, self.latest) if candidate and candidate.is_paused
+        )
         revision = self._named() or paused or self.history.current or self.latest
         self._require_staged(revision)
         if revision.is_aborted:
@@ -154,13 +176,13 @@ class _Action:
             )
         is_stable = revision.stable_ms is not None
         return self._mark(
-            revision, marks.resumed(self.facts, revision.rollout, is_stable=is_stable)
+            revision, marks.draft_resume(self.facts, revision.rollout, is_stable=is_stable)
         )
 
     def retry(self) -> str:
-        """Repeats the latest revision as a new one."""
+        """Creates a new revision with the same content as the latest revision."""
         self._require_latest()
-        if not changed_release(self.facts, self.latest):
+        if not describe_changed_release(self.facts, self.latest):
             self._require_staged(self.latest)
         self._invalidate_reviews()
         return draft_revision(
@@ -174,13 +196,13 @@ class _Action:
         )
 
     def undo(self) -> str:
-        """Restores the snapshot of an earlier revision as a new one. The policy keeps its present strategy."""
+        """Creates a new revision with the content of an earlier revision. The policy keeps its current strategy."""
         earlier = self._named() or undo_target(self.history)
         if earlier is None:
             raise self._rejected(
                 "there is no earlier revision to roll back to; edit or delete the policy"
             )
-        if not (_differ(earlier, self.latest) or self.request.skip_waves):
+        if not (_has_different_content(earlier, self.latest) or self.request.skip_waves):
             raise self._rejected(f"the policy already has the content of revision {earlier.id}")
         spec = None if earlier.is_deletion else with_snapshot(self.history.last_spec, earlier.spec)
         suffix = ", skipping waves" if self.request.skip_waves else ""
@@ -200,16 +222,16 @@ class _Action:
     def _invalidate_reviews(self) -> None:
         """Rewrites the spec to change its etag, so that nobody approves this action without having seen it."""
         views = domain_views(self.facts, self.history)
-        if any(each.latest and each.latest.is_under_review for each in views):
+        if any(view.latest and view.latest.is_under_review for view in views):
             draft_spec(self.facts, self.write, self.history, self.history.spec, self.now_ms)
 
     def _named(self) -> Revision | None:
-        """Returns the revision that the request names, or None if it names none. Raises `NotFound`."""
-        wanted, name = self.request.revision, self.history.name
-        revision = self.history.find(wanted)
-        if wanted and revision is None:
+        """Returns the revision specified in the request, or None if the field is empty. Raises `NotFound`."""
+        revision_id, name = self.request.revision, self.history.name
+        revision = self.history.find(revision_id)
+        if revision_id and revision is None:
             raise NotFound(
-                f"{name} has no revision {wanted[:80]!r}; {self._command('history')} lists its revisions",
+                f"{name} has no revision {revision_id[:80]!r}; {self._command('history')} lists its revisions",
                 subject=name,
             )
         return revision
@@ -228,7 +250,7 @@ class _Action:
                 f"{self._command('undo')}"
             )
 
-    def _mark(self, revision: Revision, draft: Draft | None) -> str:
+    def _mark(self, revision: Revision, draft: MarksDraft | None) -> str:
         if draft is not None:
             self.write(*draft[0], draft[1])
         return revision.id
@@ -243,8 +265,11 @@ class _Action:
         return WrongState(f"{self.history.name}: {problem}", subject=self.history.name)
 
 
-def _differ(one: Revision, other: Revision) -> bool:
-    return (one.is_deletion, snapshot_of(one.spec)) != (other.is_deletion, snapshot_of(other.spec))
+def _has_different_content(first: Revision, second: Revision) -> bool:
+    return (first.is_deletion, extract_snapshot(first.spec)) != (
+        second.is_deletion,
+        extract_snapshot(second.spec),
+    )
 
 
 def _first(revisions: Iterable[Revision]) -> Revision | None:

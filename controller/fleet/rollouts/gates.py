@@ -1,6 +1,6 @@
-"""The conditions that a revision must meet before it changes the nodes of a domain.
+"""The conditions that a revision must meet before it can update a domain's nodes.
 
-Each domain checks them for its own nodes from its own facts, so the order in which facts arrive does not matter.
+Each domain checks the conditions against its local state, so the order in which records are replicated does not matter.
 """
 
 from __future__ import annotations
@@ -24,14 +24,18 @@ from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 
-def levels_for(facts: Facts, revision: Revision, domain: str) -> list[ConstraintLevel]:
+def revision_constraints(facts: Facts, revision: Revision, domain: str) -> list[ConstraintLevel]:
     """Returns the freezes, constraints and blockers that delay a revision in a domain."""
     if revision.emergency is None:
         levels = inherited_constraints(facts, domain)
     else:
         levels = inherited_freezes(facts, domain, revision.emergency.domain)
     suspended = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
-    if blocker := suspended or why_changed(facts, revision) or why_missing(facts, revision, domain):
+    if (
+        blocker := suspended
+        or why_release_changed(facts, revision)
+        or why_release_missing(facts, revision, domain)
+    ):
         name = resource_name(revision.owner, f"policies/{revision.policy}")
         levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
     return levels
@@ -44,18 +48,18 @@ def why_unapproved(facts: Facts, history: PolicyHistory) -> str:
     change = f"revision {history.latest.id}"
     if history.latest.is_approved:
         change = f"the new strategy or emergency override of {change}"
-    requiring = find_approval_domain(facts, history.domain)
-    suffix = f", as domains/{requiring} requires" if requiring else ""
+    approval_domain = find_approval_domain(facts, history.domain)
+    suffix = f", as required by domains/{approval_domain}" if approval_domain else ""
     return f"another user must approve {change}{suffix}"
 
 
-def why_changed(facts: Facts, revision: Revision) -> str:
-    """Returns why later waves would get another release than the canary did, or an empty string if they would not."""
-    return "" if revision.is_stable else changed_release(facts, revision)
+def why_release_changed(facts: Facts, revision: Revision) -> str:
+    """Returns why later waves would receive a different release than the canary did, or an empty string."""
+    return "" if revision.is_stable else describe_changed_release(facts, revision)
 
 
-def changed_release(facts: Facts, revision: Revision) -> str:
-    """Describes a version that resolves to another digest than the revision recorded. Empty if there is none."""
+def describe_changed_release(facts: Facts, revision: Revision) -> str:
+    """Describes a release whose digest has changed since the revision was created, or returns an empty string."""
     for name, digest in sorted(release_digests(facts, revision.owner, revision.spec).items()):
         if revision.record.release_digests.get(name) != digest:
             version = revision.spec.components[name].target_version
@@ -66,18 +70,18 @@ def changed_release(facts: Facts, revision: Revision) -> str:
     return ""
 
 
-def why_missing(facts: Facts, revision: Revision, domain: str) -> str:
-    """Describes a release of a revision that a domain cannot deliver yet. Empty if there is none."""
+def why_release_missing(facts: Facts, revision: Revision, domain: str) -> str:
+    """Returns why a domain cannot deliver one of a revision's releases yet, or an empty string."""
     supply_policy = AdmissionPolicy(facts, 0)
     for name, component in sorted(revision.spec.components.items()):
         version, digest = component.target_version, revision.record.release_digests.get(name)
         if digest is None:
             continue
         if all(
-            each.claim.digest != digest
-            for each in supply_policy.index.artifacts(domain, version, name)
+            artifact.claim.digest != digest
+            for artifact in supply_policy.index.artifacts(domain, version, name)
         ):
-            return f"domain {domain} has no artifact of version {version} of {name}"
+            return f"domain {domain} has no artifact for {name} {version}"
         if supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
             coverage = supply_policy.coverage(domain, version, name)
             if not coverage.is_verified:
@@ -88,10 +92,15 @@ def why_missing(facts: Facts, revision: Revision, domain: str) -> str:
 def why_payload_lost(
     facts: Facts, index: ReleaseIndex, domain: str, spec: policy_pb2.PolicySpec
 ) -> str:
-    """Describes a payload of a policy's releases that must be uploaded again. Empty if there is none."""
+    """Describes a lost payload that must be uploaded again, or returns an empty string.
+
+    Checks the artifacts in `index` that the versions in `spec` resolve to in `domain`.
+    """
     for name, component in sorted(spec.components.items()):
         for artifact in index.artifacts(domain, component.target_version, name):
-            place = (artifact.claim.domain, artifact.subject)
-            if payloads := [each for each in missing_content(facts, *place) if each.payload]:
-                return f"{describe_missing(*place, payloads)}: {upload_command(*place)}"
+            location = (artifact.claim.domain, artifact.subject)
+            if payloads := [
+                content for content in missing_content(facts, *location) if content.payload
+            ]:
+                return f"{describe_missing(*location, payloads)}: {upload_command(*location)}"
     return ""

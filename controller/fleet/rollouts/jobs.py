@@ -1,4 +1,4 @@
-"""Reads jobs, and what a domain requires before it runs one."""
+"""Reads jobs, and checks the approvals and constraints that a domain requires before it runs them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from controller.fleet.desired.change_rules import (
 )
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts, exists
-from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
+from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
 from controller.fleet.supply.admitted_content import specifies_software
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
@@ -54,15 +54,16 @@ class Job(NamedTuple):
         return f"{self.rollout.revision}-{self.marks.retries}"
 
     def has_expired(self, now_ms: int) -> bool:
-        """Returns whether the deadline has passed, by this clock or by the owner's.
+        """Returns whether the deadline has passed according to either the local clock or the owner domain's clock.
 
-        The owner promotes a job at its deadline. A controller with a slower clock must not take that for open waves.
+        The owner marks a job as stable at its deadline. A controller with a slower clock must treat that mark as
+        expiry, and not as a sign that all waves are open.
         """
         return max(now_ms, self.marks.stable_ms or 0) >= self.expire_ms
 
 
-def job_of(facts: Facts, name: str, domain: str = "") -> Job | None:
-    """Returns the job with a resource name, or None. Its marks are those seen from `domain`, by default its own."""
+def read_job(facts: Facts, name: str, domain: str = "") -> Job | None:
+    """Returns the named job as seen from `domain` (by default, the job's own domain), or None if it does not exist."""
     owner, _, subject = name.removeprefix("domains/").partition("/")
     write = facts.winner(Key(owner, subject, JOB))
     if write is None or not exists(facts, owner, subject):
@@ -70,20 +71,22 @@ def job_of(facts: Facts, name: str, domain: str = "") -> Job | None:
     spec, create_ms = write.body(), EXISTENCE.require(facts, owner, subject).time.ToMilliseconds()
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
     rollout = RolloutId(owner, subject.partition("/")[2], _UID_PREFIX + digest.hexdigest()[:32])
-    return Job(name, spec, write.principal, create_ms, rollout, marks_of(facts, rollout, domain))
+    return Job(name, spec, write.principal, create_ms, rollout, read_marks(facts, rollout, domain))
 
 
 def why_unapproved(facts: Facts, job: Job, domain: str) -> str:
     """Returns why a job needs approval before it runs in a domain, or an empty string."""
     if job.marks.approval is not None:
         return ""
-    if specifies_software(job.spec.action) and (requiring := find_approval_domain(facts, domain)):
-        return f"another user must approve the job, as domains/{requiring} requires"
+    if specifies_software(job.spec.action) and (
+        approval_domain := find_approval_domain(facts, domain)
+    ):
+        return f"another user must approve the job, as required by domains/{approval_domain}"
     return "another user must approve the job" if job.spec.strategy.needs_approval else ""
 
 
-def levels_for(facts: Facts, job: Job, domain: str) -> list[ConstraintLevel]:
-    """Returns the constraints, freezes and missing approval that hold back a job in a domain."""
+def job_constraints(facts: Facts, job: Job, domain: str) -> list[ConstraintLevel]:
+    """Returns the constraints, freezes and missing approvals that can delay a job in a domain."""
     emergency = job.emergency
     levels = (
         inherited_freezes(facts, domain, emergency.domain)
@@ -95,8 +98,8 @@ def levels_for(facts: Facts, job: Job, domain: str) -> list[ConstraintLevel]:
     return levels
 
 
-def job_of_key(key: Key) -> tuple[str, str] | None:
-    """Returns the domain and the ID of the job that a key declares or marks, or None for other keys."""
+def job_for_key(key: Key) -> tuple[str, str] | None:
+    """Returns the domain and ID of the job that a key belongs to, or None for unrelated keys."""
     collection, _, name = key.subject.partition("/")
     match collection, name.split("."):
         case "jobs", _:

@@ -10,13 +10,13 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
 
-#: The collections whose resources have rollouts, each with the collection of its run records.
+#: Maps each resource collection that has rollouts to the collection that stores its run records.
 RUN_COLLECTIONS: Final = {"policies": "runs", "jobs": "jobruns"}
 
 _SOURCE_COLLECTIONS: Final = {runs: sources for sources, runs in RUN_COLLECTIONS.items()}
 
 
-class Run(NamedTuple):
+class DomainRun(NamedTuple):
     """One domain's part in the rollouts of a policy or job."""
 
     domain: str
@@ -42,7 +42,7 @@ class Run(NamedTuple):
 
     @property
     def is_owner(self) -> bool:
-        """Whether this is the run that opens waves and holds the whole budget."""
+        """Whether this run is in the owner domain, which opens waves and distributes the budget."""
         return self.domain == self.owner
 
     def key_in(self, domain: str) -> Key[RolloutRun]:
@@ -51,17 +51,17 @@ class Run(NamedTuple):
         return Key(domain, f"{collection}/{self.owner}.{self.id}", ROLLOUT_RUN)
 
 
-def run_of(domain: str, subject: str) -> Run | None:
+def parse_run_subject(domain: str, subject: str) -> DomainRun | None:
     """Returns the run whose record has this subject, or None for any other subject."""
     collection, _, name = subject.partition("/")
     owner, _, source_id = name.partition(".")
     sources = _SOURCE_COLLECTIONS.get(collection)
-    return Run(domain, owner, f"{sources}/{source_id}") if sources else None
+    return DomainRun(domain, owner, f"{sources}/{source_id}") if sources else None
 
 
-def runs_in(state: FederationState, domain: str) -> Iterator[Run]:
-    """Yields a domain's run for each policy and job on its path, including deleted ones."""
+def runs_in(state: FederationState, domain: str) -> Iterator[DomainRun]:
+    """Yields a domain's run for each policy and job that it declares or inherits, including deleted ones."""
     for owner in state.authority.path_of(domain) or ():
         for collection in RUN_COLLECTIONS:
             for subject in state.subjects_of(owner, collection):
-                yield Run(domain, owner, subject)
+                yield DomainRun(domain, owner, subject)

@@ -11,21 +11,21 @@ SOAK_MS: Final = 60_000
 TIMEOUT_MS: Final = 3_600_000
 
 
-class Limits(NamedTuple):
+class StepLimits(NamedTuple):
     """The soak time and the timeout of one node's update."""
 
     soak_ms: int
     timeout_ms: int
 
 
-def budget_of(strategy: RolloutStrategy) -> int:
+def disruption_budget(strategy: RolloutStrategy) -> int:
     """Returns how many nodes may be unavailable at the same time."""
     return strategy.max_unavailable or DEFAULT_BUDGET
 
 
-def limits_of(strategy: RolloutStrategy) -> Limits:
+def step_limits(strategy: RolloutStrategy) -> StepLimits:
     """Returns the declared soak time and timeout, or the defaults."""
-    return Limits(
+    return StepLimits(
         strategy.soak_time.ToMilliseconds() if strategy.HasField("soak_time") else SOAK_MS,
         strategy.node_timeout.ToMilliseconds() if strategy.HasField("node_timeout") else TIMEOUT_MS,
     )

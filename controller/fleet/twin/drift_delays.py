@@ -11,7 +11,7 @@ from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
-from controller.fleet.rollouts.gates import levels_for, why_changed
+from controller.fleet.rollouts.gates import revision_constraints, why_release_changed
 from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
@@ -77,11 +77,11 @@ def _explain_policy_lag(
         return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
     if revision.is_suspended:
         return drift_pb2.DELAY_REASON_APPROVAL, "awaits approval"
-    if revision.is_paused or why_changed(facts, revision):
+    if revision.is_paused or why_release_changed(facts, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
     blocker = node.why_blocked(policy, revision.id)
     if not blocker:
-        levels = levels_for(facts, revision, domain)
+        levels = revision_constraints(facts, revision, domain)
         if revision.emergency is not None:
             verdict = check_levels(levels, now_ms)
         else:

@@ -13,8 +13,8 @@ from controller.auth.roles import Role
 from controller.fleet.desired.software import added_releases, declared_releases
 from controller.fleet.domain_rules import domains_requiring_approval, find_approval_domain, path_to
 from controller.fleet.facts import Facts, committed_state, exists, resource_name
-from controller.fleet.revisions.history import histories_along
-from controller.fleet.rollouts.jobs import Job, job_of
+from controller.fleet.revisions.history import histories_on_path
+from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -85,7 +85,7 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
         change.old is not None and _content_identity(change.old) == _content_identity(new)
     ):
         return
-    for history in histories_along(change.before, change.key.domain):
+    for history in histories_on_path(change.before, change.key.domain):
         for revision in filter(None, (history.current, history.stable)):
             is_protected = revision.is_under_review or _approval_domain(change, change.key.domain)
             if is_protected and any(
@@ -139,7 +139,7 @@ def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
     """Yields the approved jobs that can still change the software of a domain's nodes."""
     for owner in path_to(facts, domain):
         for subject in committed_state(facts).subjects_of(owner, "jobs"):
-            job = job_of(facts, resource_name(owner, subject))
+            job = read_job(facts, resource_name(owner, subject))
             if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
                 continue
             if job.marks.approval is not None and specifies_software(job.spec.action):

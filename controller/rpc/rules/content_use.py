@@ -12,7 +12,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.facts import resource_name
 from controller.fleet.revisions.approvals import related_domains
 from controller.fleet.revisions.history import histories_in
-from controller.fleet.rollouts.jobs import job_of
+from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.supply.platforms import release_contents, required_payloads
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
 from controller.fleet.twin.domain import live_subtree, nodes_in
@@ -80,7 +80,7 @@ def _uses_in_jobs(
 ) -> Iterator[str]:
     for domain in domains:
         for subject in state.subjects_of(domain, "jobs"):
-            job = job_of(state, resource_name(domain, subject))
+            job = read_job(state, resource_name(domain, subject))
             if (
                 job
                 and not job.marks.has_abort

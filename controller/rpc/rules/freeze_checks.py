@@ -18,7 +18,7 @@ from controller.fleet.desired.change_rules import (
 )
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.edits import is_same_revision
-from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.history import read_policy_history
 from controller.replica.writes import WriteContext, audit_override
 from controller.rpc.rules.change import RecordChange
 from souverix.internal.v1 import facts_pb2
@@ -70,7 +70,7 @@ def check_strategy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
     The strategy applies immediately, and decides which nodes the overridden revision reaches.
     """
     domain, spec = change.key.domain, change.new
-    history = history_of(change.before, domain, change.key.subject.partition("/")[2])
+    history = read_policy_history(change.before, domain, change.key.subject.partition("/")[2])
     if spec is None or spec.strategy == history.last_spec.strategy:
         return
     action = "changing the strategy under an emergency override"

@@ -39,7 +39,7 @@ from controller.fleet.documents import merge
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import entry_node_spec
 from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import histories_in, history_of
+from controller.fleet.revisions.history import histories_in, read_policy_history
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.domain import live_subtree
@@ -254,7 +254,9 @@ def _may_be_shadowed(facts: Facts, policy: PolicyAtRevision, domain: str) -> boo
     """
     path = path_to(facts, domain)
     downstream = path[path.index(policy.domain) + 1 :]
-    return any(history_of(facts, descendant, policy.policy).revisions for descendant in downstream)
+    return any(
+        read_policy_history(facts, descendant, policy.policy).revisions for descendant in downstream
+    )
 
 
 def _check_policy_visible(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from controller.fleet.facts import resource_name, timestamp
 from controller.fleet.revisions.approvals import related_domains, required_since_ms
 from controller.fleet.revisions.edits import draft_revision
-from controller.fleet.revisions.history import PolicyHistory, histories_in, history_of
-from controller.fleet.revisions.marks import overridden
-from controller.fleet.rollouts.jobs import job_of
+from controller.fleet.revisions.history import PolicyHistory, histories_in, read_policy_history
+from controller.fleet.revisions.marks import draft_emergency_override
+from controller.fleet.rollouts.jobs import read_job
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.freeze_checks import authorize_emergency
 from federation.events.aspects import APPROVAL_REQUIREMENT, POLICY_HISTORY
@@ -18,7 +18,9 @@ from souverix.v1 import domain_pb2, job_pb2, policy_pb2
 
 def history_before(change: RecordChange[policy_pb2.PolicySpec]) -> PolicyHistory:
     """Returns the policy's history as it was before the change."""
-    return history_of(change.before, change.key.domain, change.key.subject.partition("/")[2])
+    return read_policy_history(
+        change.before, change.key.domain, change.key.subject.partition("/")[2]
+    )
 
 
 def record_revision(change: RecordChange[policy_pb2.PolicySpec]) -> None:
@@ -66,10 +68,10 @@ def record_requirement(change: RecordChange[domain_pb2.DomainSpec]) -> None:
 
 def record_job_emergency(change: RecordChange[job_pb2.JobSpec]) -> None:
     """Records which freezes the author of an emergency job may override. Raises `AccessDenied`."""
-    job = job_of(change.after, resource_name(*change.key[:2]))
+    job = read_job(change.after, resource_name(*change.key[:2]))
     if job is not None and (reason := job.spec.override_constraints):
         emergency = authorize_emergency(
             change.context, change.authorizer, change.caller, change.key.domain, job.name, reason
         )
-        key, marks = overridden(change.after, job.rollout, emergency)
+        key, marks = draft_emergency_override(change.after, job.rollout, emergency)
         change.context.write(*key, marks)

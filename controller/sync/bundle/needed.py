@@ -16,7 +16,7 @@ from controller.fleet.desired.effective import (
     policies_on_path,
 )
 from controller.fleet.facts import exists
-from controller.fleet.revisions.history import histories_along
+from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     read_node_platform,
@@ -119,7 +119,7 @@ async def find_rollback_payloads(state: FederationState, root_domain: str) -> di
     """Returns the digests of the payloads needed for rollbacks in a subtree, mapped to the dependent policy or node."""
     supply_policy, requirements = AdmissionPolicy(state, 0), dict[_ReleaseRequirement, str]()
     for domain in list(state.authority.subtree_of(root_domain)):
-        histories, platforms = histories_along(state, domain), set[_NodePlatform]()
+        histories, platforms = histories_on_path(state, domain), set[_NodePlatform]()
         if all(len(history.revisions) < 2 for history in histories):
             continue
         async for node, platform in _iter_nodes(state, domain, supply_policy):
@@ -173,7 +173,7 @@ async def _iter_nodes(
 
 def _iter_target_revisions(state: FederationState, domain: str) -> Iterator[StateDeclaration]:
     """Yields the policy revisions that a rollout, rollback or approval may apply to a domain's nodes."""
-    for history in histories_along(state, domain):
+    for history in histories_on_path(state, domain):
         if history.is_staged or history.awaits_approval:
             yield from (
                 revision.spec

@@ -12,12 +12,12 @@ from controller.features.rollouts.engine import RolloutDecision
 from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import Assignment, Step, step_of
+from controller.fleet.assignment.record import Assignment, Step, find_step
 from controller.fleet.assignment.states import BROKEN
-from controller.fleet.assignment.states import State as StepState
+from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.facts import exists
-from controller.fleet.revisions.history import Revision, history_of
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.revisions.history import Revision, read_policy_history
+from controller.fleet.rollouts.runs import DomainRun
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
@@ -52,7 +52,7 @@ class Checks:
     def __init__(self, rollouts: Rollouts) -> None:
         self._rollouts, self._world = rollouts, rollouts.fleet.world
         #: The holders of each run's slots.
-        self._holders = defaultdict[Run, set[str]](set)
+        self._holders = defaultdict[DomainRun, set[str]](set)
         #: The job of each command.
         self.jobs: dict[str, str] = {}
         #: When each job was first found to select no node. It then passes its waves without a canary.
@@ -180,7 +180,7 @@ class Checks:
                     f"{node.name} is assigned {name} {wanted} without a slot",
                 )
 
-    def _check_job_step(self, run: Run, start: StepStart, new: AssignedNode) -> None:
+    def _check_job_step(self, run: DomainRun, start: StepStart, new: AssignedNode) -> None:
         """I20: only a canary runs a job before one has run it successfully, unless the node moved into an empty job."""
         empty_ms = self._found_empty_ms.get(run.name)
         if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
@@ -208,7 +208,7 @@ class Checks:
         nodes, name = self._rollouts.nodes, policy.name
         previous = old.assignments.revision(name, old.pinned(name))
         node, edit = nodes[start.node], self._rollouts.edits[policy][revision.id]
-        last, step = (step_of(each.record, name) or Step() for each in (old, new))
+        last, step = (find_step(each.record, name) or Step() for each in (old, new))
         if step.revision == revision.id:
             edit.steps.add((node.name, step.id))
         if previous is not None and previous.is_aborted and revision.is_stable:
@@ -218,7 +218,7 @@ class Checks:
         if last.state in BROKEN or revision.skips_waves:
             return
         lead = read_run_record(
-            new.facts, Run(policy.owner, policy.owner, policy.subject), policy.owner
+            new.facts, DomainRun(policy.owner, policy.owner, policy.subject), policy.owner
         )
         lead = lead if lead.target == revision.id else RolloutRun()
         if self._is_canary(name, lead, start, new):
@@ -258,7 +258,9 @@ class Checks:
         assignments = Assignments(proposal, domain)
         known = (each for each in rollouts.edits if each.name in assignments.histories)
         stable = {
-            p: revision.id for p in known if (revision := history_of(proposal, *p, domain).stable)
+            p: revision.id
+            for p in known
+            if (revision := read_policy_history(proposal, *p, domain).stable)
         }
         pins = rollouts.pins(assignments.of(node.subject))
         assigned, expected = (declaration.merge(rollouts.specs(each)) for each in (pins, stable))

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.following import Followed, follow
-from controller.fleet.assignment.record import assignment_of, open_steps, write_assignment
+from controller.fleet.assignment.following import StepProgress, advance_steps
+from controller.fleet.assignment.record import open_steps, read_assignment, write_assignment
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import delivery_key
 from controller.fleet.facts import Facts
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
@@ -74,8 +74,8 @@ class Leader:
         )
         self._desired, self._assignments = DesiredStates(self._state), dict[str, Assignments]()
         #: An ordered set, which keeps the simulation deterministic.
-        self._queue: dict[Run | Node, None] = {}
-        self._deadlines_ms: dict[Run | Node, int] = {}
+        self._queue: dict[DomainRun | Node, None] = {}
+        self._deadlines_ms: dict[DomainRun | Node, int] = {}
         self._latest_ms = 0
         self._unreachable: set[str] = set()
         self._pending_writes, self._is_scheduled = 0, False
@@ -88,7 +88,7 @@ class Leader:
         is_due = any(ms < self._now_ms() + HORIZON_MS for ms in self._deadlines_ms.values())
         return not (self._queue or self._pending_writes or is_due)
 
-    def queue(self, keys: Iterable[Run | Node]) -> None:
+    def queue(self, keys: Iterable[DomainRun | Node]) -> None:
         """Schedules runs and nodes for reconciliation."""
         self._queue.update(dict.fromkeys(keys))
         if self._queue and not (self._is_scheduled or self._pending_writes):
@@ -154,7 +154,7 @@ class Leader:
             self._serve(node)
             self._reconcile_node(node)
         self._refresh_rows(nodes)
-        for run in [key for key in self._queue if isinstance(key, Run)]:
+        for run in [key for key in self._queue if isinstance(key, DomainRun)]:
             self._reconcile_run(run)
         self._is_scheduled = False
         self.queue(())
@@ -167,25 +167,25 @@ class Leader:
         elif own := [each.subject for each in nodes if each.moves or drives(each.domain)]:
             self._live.update_now(own)
 
-    def _set_deadline(self, key: Run | Node, deadline_ms: int | None) -> None:
+    def _set_deadline(self, key: DomainRun | Node, deadline_ms: int | None) -> None:
         self._deadlines_ms.pop(key, None)
         if deadline_ms is not None:
             self._deadlines_ms[key] = deadline_ms
             self._latest_ms = max(self._latest_ms, self._now_ms())
 
-    def _submit(self, key: Run | Node, write: Callable[[Proposal], Any]) -> None:
+    def _submit(self, key: DomainRun | Node, write: Callable[[Proposal], Any]) -> None:
         def done(rest: Any, error: Exception | None) -> None:
             self._pending_writes -= 1
             if isinstance(rest, RolloutDecision):
                 self._submit(key, partial(self._write_decision, decision=rest))
-            self.queue([key] if error is None and isinstance(key, Run) else [])
+            self.queue([key] if error is None and isinstance(key, DomainRun) else [])
 
         self._pending_writes += 1
         self._replica.submit(write, done)
 
     # Runs.
 
-    def _reconcile_run(self, run: Run) -> None:
+    def _reconcile_run(self, run: DomainRun) -> None:
         while self._engine.is_needed(run) and not self._engine.refresh(_ROWS_AT_ONCE):
             pass
         del self._queue[run]
@@ -236,9 +236,9 @@ class Leader:
                 )
                 self._rollouts.checks.followed(proposal, domain, node, followed.record)
 
-    def _follow(self, assignments: Assignments, node: Node) -> Followed:
+    def _follow(self, assignments: Assignments, node: Node) -> StepProgress:
         is_heard = node.is_online or node.domain != self._replica.controller.domain
-        return follow(
+        return advance_steps(
             assignments.facts,
             assignments.domain,
             node.subject,
@@ -280,7 +280,7 @@ class Leader:
         elif is_calling:
             delivered = self._desired.maintained_state(domain, node.name, self._now_ms()).apply
             self._rollouts.checks.delivering(state, node, delivered)
-            node.open_steps = open_steps(assignment_of(state, domain, node.subject))
+            node.open_steps = open_steps(read_assignment(state, domain, node.subject))
             node.override = self._rollouts.declaration(state, domain, node).override
             node.receive(delivered)
         if link is None or link.mode != mode:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from controller.features.rollouts.counts import FAILED
-from controller.fleet.assignment.rules import id_of
+from controller.fleet.assignment.rules import id_or_empty
 
 Function = Callable[..., Any]
 
@@ -41,7 +41,7 @@ def pin_hidden_revisions_early(original: Function) -> Function:
 def ignore_pauses(original: Function) -> Function:
     def choose(history: Any, pinned: str, **options: bool) -> Any:
         return (
-            id_of(history.target)
+            id_or_empty(history.target)
             if options["is_wave_open"]
             else original(history, pinned, **options)
         )
@@ -52,7 +52,7 @@ def ignore_pauses(original: Function) -> Function:
 def enroll_on_current(original: Function) -> Function:
     def pin(node: Any, policies: list[str]) -> None:
         for policy in policies:
-            node.pin(policy, id_of(node.assignments.histories[policy].current))
+            node.pin(policy, id_or_empty(node.assignments.histories[policy].current))
 
     return pin
 

@@ -8,14 +8,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from controller.features.rollouts.status import rollout_message
-from controller.fleet.assignment.membership import move_assigned_node, reassigning
-from controller.fleet.assignment.record import assignment_of, in_progress
+from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
+from controller.fleet.assignment.record import read_assignment, step_in_progress
 from controller.fleet.facts import exists, timestamp
 from controller.fleet.revisions.edits import domain_views, write_policy
-from controller.fleet.revisions.history import history_of
-from controller.fleet.revisions.marks import resumed
-from controller.fleet.rollouts.controls import control
-from controller.fleet.rollouts.jobs import job_of
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.marks import draft_resume
+from controller.fleet.rollouts.controls import draft_policy_action
+from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
@@ -203,13 +203,13 @@ class Users:
 
         def write(context: WriteContext) -> None:
             proposal, user = context.proposal, APPROVER if action == "approve" else AUTHOR
-            history = history_of(proposal, *policy)
+            history = read_policy_history(proposal, *policy)
             if action == "approve" and not any(
                 e.awaits_approval for e in domain_views(proposal, history)
             ):
                 return
             with suppress(WrongState, NotFound), self._recording(proposal, policy):
-                revision = control(
+                revision = draft_policy_action(
                     proposal, context.write, history, request, user, proposal.wall_ms
                 )
                 self._world.trace(f"{action} {policy.name} {revision}")
@@ -220,7 +220,7 @@ class Users:
 
     def _prune(self, context: WriteContext, policy: Policy) -> None:
         proposal = context.proposal
-        history = history_of(proposal, *policy)
+        history = read_policy_history(proposal, *policy)
         declared = {
             name for e in (history.latest, history.stable) if e for name in e.spec.components
         }
@@ -251,7 +251,7 @@ class Users:
     def _recording(self, proposal: Proposal, policy: Policy) -> Iterator[None]:
         """Adds the revision that the block drafts, if any, to the model."""
         yield
-        latest, spec = history_of(proposal, *policy).latest, policy.read(proposal)
+        latest, spec = read_policy_history(proposal, *policy).latest, policy.read(proposal)
         edits = self._rollouts.edits.setdefault(policy, {})
         if spec is not None:
             self._rollouts.budgets.written(policy.name, spec.strategy.max_unavailable)
@@ -299,8 +299,8 @@ class Users:
         """Repeats a job on the nodes where it failed."""
 
         def write(context: WriteContext) -> None:
-            if job := job_of(context.proposal, name):
-                key, marks = resumed(context.proposal, job.rollout, retry=True)
+            if job := read_job(context.proposal, name):
+                key, marks = draft_resume(context.proposal, job.rollout, retry=True)
                 context.write(*key, marks)
 
         self.retried_jobs.add(name)
@@ -330,7 +330,7 @@ class Users:
         def write(context: WriteContext, domain: str) -> None:
             spec = NODE_SPEC.read(context.proposal, domain, node.subject) or node_pb2.NodeSpec()
             spec.tags[:] = [MANAGED, *tags, *{CANARY}.intersection(spec.tags)]
-            with reassigning(context.proposal, domain, node.subject, AUTHOR):
+            with reassign_on_change(context.proposal, domain, node.subject, AUTHOR):
                 context.write(domain, node.subject, NODE_SPEC, spec)
             self._reassigned(node, f"gets tags {tags}")
 
@@ -359,7 +359,7 @@ class Users:
             source = _domain_of(proposal, node)
             if domain not in proposal.state.authority.records:
                 raise NotFound(f"{domain} does not exist yet")
-            if in_progress(assignment_of(proposal, source, node.subject)):
+            if step_in_progress(read_assignment(proposal, source, node.subject)):
                 raise WrongState(f"{node.name} is updating")
             if source != domain:
                 self._rollouts.checks.node_moving(proposal.state, node)

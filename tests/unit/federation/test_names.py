@@ -10,7 +10,7 @@ from controller.features.attention.checks.names import check_collision
 from controller.features.rollouts.rollout import read_rollout
 from controller.features.rollouts.run import read_tree_view
 from controller.fleet.facts import Home, find_node_home
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -113,7 +113,7 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
     unseen = []
     for region in (a, b):
         sync(region, root)
-        rollout = read_rollout(region.state, Run("staging", ROOT, "jobs/r"))
+        rollout = read_rollout(region.state, DomainRun("staging", ROOT, "jobs/r"))
         unseen.append(rollout and read_tree_view(region.state, rollout, ()).is_unseen)
     assert unseen == [False, True]
 

@@ -18,7 +18,7 @@ from controller.fleet.desired.effective import (
     policies_on_path,
 )
 from controller.fleet.facts import exists
-from controller.fleet.revisions.history import histories_in, history_of
+from controller.fleet.revisions.history import histories_in, read_policy_history
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.state.state import FederationState
 from souverix.versions import is_downgrade
@@ -103,7 +103,7 @@ class FixCommands:
     def _edit(self, fix: Fix, policy: PolicyAtRevision) -> Command:
         name = f"{policy.domain}/{policy.policy}"
         # The latest edit differs from `policy.spec` while it awaits approval.
-        latest = history_of(self._state, policy.domain, policy.policy).spec
+        latest = read_policy_history(self._state, policy.domain, policy.policy).spec
         if latest is None or fix.is_declared_in(latest):
             return "rollout", "status", name
         strategy = () if latest.HasField("strategy") else _STRATEGY

@@ -27,9 +27,9 @@ from controller.fleet.facts import (
 from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
-    histories_along,
     histories_in,
-    history_of,
+    histories_on_path,
+    read_policy_history,
 )
 from federation.events.aspects import DOMAIN_SPEC
 from federation.state.applied import AppliedCommit
@@ -96,7 +96,9 @@ class PolicyTracker(Tracker):
             return CheckResult()
         # A disconnected zone knows about its own abort before the policy's domain does.
         is_inherited = owner in path_to(facts, context.own_domain)
-        history = history_of(facts, owner, policy, context.own_domain if is_inherited else owner)
+        history = read_policy_history(
+            facts, owner, policy, context.own_domain if is_inherited else owner
+        )
         conditions = (
             *_check_degraded(history),
             *_check_restored_secrets(history),
@@ -159,7 +161,7 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
         return
     other_policies = policies_at_revisions(
         (other, other.stable)
-        for other in histories_along(facts, history.owner)
+        for other in histories_on_path(facts, history.owner)
         if other.name != history.name
     )
     since_ms = current.time_ms

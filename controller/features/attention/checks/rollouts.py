@@ -8,7 +8,7 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import committed_state, exists, is_retired
-from controller.fleet.rollouts.runs import Run, run_of, runs_in
+from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
 from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
 
@@ -28,9 +28,9 @@ class BlockedRolloutTracker(Tracker):
         """See `Tracker.touched`."""
         for domain, subject, _ in applied.except_nodes():
             run = (
-                Run(domain, domain, subject)
+                DomainRun(domain, domain, subject)
                 if subject.startswith("jobs/")
-                else run_of(domain, subject)
+                else parse_run_subject(domain, subject)
             )
             if run is not None and run.is_owner:
                 yield run.name
@@ -48,7 +48,7 @@ class BlockedRolloutTracker(Tracker):
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
         _, domain, subject = source.split("/", 2)
-        facts, run = context.facts, Run(domain, domain, subject)
+        facts, run = context.facts, DomainRun(domain, domain, subject)
         record = run.key_in(domain).read(facts)
         is_gone = is_retired(facts, domain) or (run.is_job and not exists(facts, domain, subject))
         if record is None or not record.is_stalled or is_gone:

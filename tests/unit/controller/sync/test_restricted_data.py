@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import DataRestricted
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.making import BackupMaker, BackupSources
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from controller.rpc.restricted_data import check_reader
 from controller.sync.content import blobs
 from federation.events.aspects import INVENTORY
@@ -127,7 +127,7 @@ async def test_the_counts_of_a_job_from_outside_do_not_tell_a_kept_inventory(
     assert any("matches no node in zone" in each for each in warnings) == (not count)
     spec = job_pb2.JobSpec(node_filter=text, action={"ping": {}})
     await place.stub.CreateJob(job_pb2.CreateJobRequest(domain=owner, job_id="r", spec=spec))
-    key = Run("zone", owner, "jobs/r").key_in("zone")
+    key = DomainRun("zone", owner, "jobs/r").key_in("zone")
     await until(lambda: (run := key.read(place.state)) and run.waves, "the zone's counts")
     run = key.read(place.state)
     assert run is not None

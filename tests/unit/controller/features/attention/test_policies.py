@@ -9,8 +9,8 @@ import pytest
 from controller.features.attention.checks.policies import PolicyTracker
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits
-from controller.fleet.revisions.history import history_of
-from controller.fleet.revisions.marks import promoted
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.marks import draft_promotion
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop, tree_with_node
 
@@ -82,8 +82,8 @@ def test_a_zone_patch_is_obsolete_when_the_stable_version_catches_up(
 def test_a_zone_patch_ahead_of_a_rollout_is_obsolete_after_it(tree: MemoryController) -> None:
     edit(tree, target_version="1.2", strategy={})
     assert edit(tree, ZONE, "fix", target_version="1.2") == []
-    rollout = history_of(tree.state, ROOT, "base").revisions[0].rollout
-    draft = promoted(tree.state, rollout, tree.now_ms + 1000)
+    rollout = read_policy_history(tree.state, ROOT, "base").revisions[0].rollout
+    draft = draft_promotion(tree.state, rollout, tree.now_ms + 1000)
     assert draft is not None
     tree.submit(lambda proposal: proposal.write(*draft[0], draft[1], principal="user:test"))
     assert list(items(tree)) == ["zone-patch-obsolete"]

@@ -14,7 +14,7 @@ from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.facts import exists, find_node_home
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN
@@ -86,7 +86,7 @@ async def test_nodes_keep_their_zones_revisions_and_swap_those_of_the_parent(tre
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
         await call(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
-    runs = [Run(each, each, "policies/sip").key_in(each) for each in domains]
+    runs = [DomainRun(each, each, "policies/sip").key_in(each) for each in domains]
     await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
     await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
     assert set(DesiredStates(tree["zone"].state).of("zone", "n9").components) - {"app"} == {

@@ -11,8 +11,8 @@ import grpc
 import pytest
 
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
-from controller.fleet.revisions.history import history_of
-from controller.fleet.revisions.marks import RolloutId, promoted
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.marks import RolloutId, draft_promotion
 from controller.sync.bundle.needed import find_required_content, find_rollback_payloads
 from federation.events.aspects import NODE_ASSIGNMENT, ROLLOUT_MARKS
 from federation.events.identifiers import Key
@@ -56,7 +56,7 @@ async def revisions(served: Controller) -> list[policy_pb2.PolicyRevision]:
 
 async def promote(served: Controller) -> str:
     revision = (await get_policy(served)).latest_revision
-    if draft := promoted(served.replica.state, RolloutId("zone", "r1", revision), 1):
+    if draft := draft_promotion(served.replica.state, RolloutId("zone", "r1", revision), 1):
         await write(served, *draft)
     return revision
 
@@ -105,7 +105,7 @@ async def test_a_repeated_pause_replaces_only_the_same_users_pause(served: Contr
     for by, reason in ((ADMIN, "other"), (ALICE, "first"), (ALICE, "second")):
         await control(served, rollout_pb2.ROLLOUT_ACTION_PAUSE, by, reason=reason)
         await served.clock.advance(seconds=1)
-    stops = history_of(served.replica.state, "zone", "r1").revisions[0].marks.stops
+    stops = read_policy_history(served.replica.state, "zone", "r1").revisions[0].marks.stops
     assert {each.reason for each in stops} == {"other", "second"}
 
 

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any
 
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.record import Step, assignment_of
-from controller.fleet.assignment.states import State
+from controller.fleet.assignment.record import Step, read_assignment
+from controller.fleet.assignment.states import StepPhase
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
@@ -141,12 +141,12 @@ def updating(controller: Controller, version: str = "2.0") -> list[str]:
 
 
 def steps(controller: Controller, node: str) -> list[Step]:
-    return list(assignment_of(controller.replica.state, ROOT, f"nodes/{node}").steps)
+    return list(read_assignment(controller.replica.state, ROOT, f"nodes/{node}").steps)
 
 
-def step_state(controller: Controller, node: str) -> State | None:
+def step_state(controller: Controller, node: str) -> StepPhase | None:
     """Returns the state of a node's last step."""
-    return next((State(each.state) for each in reversed(steps(controller, node))), None)
+    return next((StepPhase(each.state) for each in reversed(steps(controller, node))), None)
 
 
 async def until_shown(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:
@@ -158,7 +158,7 @@ async def until_shown(controller: Controller, state: Any, name: str = NAME) -> r
 
 
 async def respond(
-    controller: Controller, node: str, to: str, expected: State, **fields: Any
+    controller: Controller, node: str, to: str, expected: StepPhase, **fields: Any
 ) -> None:
     """Waits until a node is assigned the version `to`, writes its report, and waits for the step's state."""
     await until(lambda: node in updating(controller, to))
@@ -169,12 +169,14 @@ async def respond(
 
 async def update(controller: Controller, *nodes: str, version: str = "2.0") -> None:
     for node in nodes:
-        await respond(controller, node, version, State.SUCCEEDED, version=version)
+        await respond(controller, node, version, StepPhase.SUCCEEDED, version=version)
 
 
 async def fall_back(controller: Controller, node: str) -> None:
-    await respond(controller, node, "2.0", State.FAILED, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    await respond(
+        controller, node, "2.0", StepPhase.FAILED, update=node_pb2.UPDATE_STATE_ROLLED_BACK
+    )
 
 
 async def crash(controller: Controller, node: str) -> None:
-    await respond(controller, node, "2.0", State.STUCK, version="2.0", health=FAILED)
+    await respond(controller, node, "2.0", StepPhase.STUCK, version="2.0", health=FAILED)

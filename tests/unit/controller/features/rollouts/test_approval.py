@@ -12,7 +12,7 @@ import pytest
 from controller.errors.exceptions import AccessDenied
 from controller.features.policies.api import PolicyMethods
 from controller.features.rollouts.control import RolloutControl
-from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.history import read_policy_history
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2, policy_pb2, rollout_pb2
@@ -137,11 +137,11 @@ async def test_an_emergency_takes_effect_only_with_an_approval(served: Controlle
     read = await get_policy(served)
     await override(served, BOB, "urgent")
     assert (await refusal(approve(served, ADMIN, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
-    history = history_of(served.replica.state, "zone", "r1")
+    history = read_policy_history(served.replica.state, "zone", "r1")
     assert (history.awaits_approval, history.revisions[0].emergency) == (True, None)
     assert (await refusal(approve(served, BOB)))[0] is DENIED
     await approve(served, ALICE)
-    assert history_of(served.replica.state, "zone", "r1").revisions[0].emergency
+    assert read_policy_history(served.replica.state, "zone", "r1").revisions[0].emergency
 
 
 async def test_an_approval_is_not_for_an_edit_after_the_reading(served: Controller) -> None:
@@ -170,7 +170,7 @@ async def test_an_approval_does_not_cover_a_concurrent_edit(tmp_path: Path, chan
         reply = await RolloutControl(zone.here.replica).control_rollout(approval, ZONE_ADMIN)
         assert not reply.rollout.awaits_approval
         await zone.here.receive_from(zone.top)
-        history = history_of(zone.here.state, ZONE, "r1")
+        history = read_policy_history(zone.here.state, ZONE, "r1")
         assert history.awaits_approval
         assert [each.id for each in history.revisions if each.is_approved] == [reply.revision]
 
@@ -195,7 +195,7 @@ async def test_resolving_a_conflict_bypasses_no_approval(tmp_path: Path) -> None
         )
         reply = await RolloutControl(zone.here.replica).control_rollout(approval, ZONE_ADMIN)
         await zone.here.api.restore_conflict_value(restoration, FLEET_ADMIN)
-        history = history_of(zone.here.state, ZONE, "r1")
+        history = read_policy_history(zone.here.state, ZONE, "r1")
         assert history.awaits_approval
         assert [each.id for each in history.revisions if each.is_approved] == [reply.revision]
 
@@ -305,6 +305,6 @@ async def test_a_forwarded_approval_needs_a_second_person(tmp_path: Path) -> Non
         )
         with pytest.raises(AccessDenied, match="another user must approve"):
             await above.control_rollout(approval, FLEET_ADMIN)
-        assert history_of(zone.here.state, ZONE, "r1").awaits_approval
+        assert read_policy_history(zone.here.state, ZONE, "r1").awaits_approval
         reply = await above.control_rollout(approval, ZONE_ADMIN)
         assert reply.rollout.approver == ZONE_ADMIN.principal

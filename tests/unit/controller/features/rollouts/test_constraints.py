@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.fleet.assignment.states import State
+from controller.fleet.assignment.states import StepPhase
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
@@ -54,7 +54,7 @@ async def test_a_node_waits_until_it_matches_the_condition(controller: Controlle
     await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).waves[0].deferred == 1
     await submit(controller, partial(report, node="n1", version="1.5"))
-    await until(lambda: step_state(controller, "n1") is State.UPDATING)
+    await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
 
 
 async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Controller) -> None:
@@ -71,7 +71,7 @@ async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Cont
     blocker = node.node.effective_desired_state.change_blocker
     assert list(blocker.reasons) == [told.nodes[0].reason]
     await restrict(controller)
-    await until(lambda: step_state(controller, "n1") is State.UPDATING)
+    await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
 
 
 async def test_a_rollout_continues_when_a_freeze_expires(controller: Controller) -> None:
@@ -118,7 +118,7 @@ async def test_an_emergency_overrides_the_constraints_and_the_audit_log_says_why
     await restrict(controller, freezes=[freeze])
     await start(controller)
     await control(controller, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="CVE-2026-1")
-    await until(lambda: step_state(controller, "n1") is State.UPDATING)
+    await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
     records = [item.write.body() for item in controller.replica.state.audits]
     noted = [
         (each.resource, each.message) for each in records if each.action == "constraints.overridden"

@@ -13,8 +13,8 @@ from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.control import RolloutControl
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
-from controller.fleet.revisions.history import history_of
-from controller.fleet.revisions.marks import promoted
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.marks import draft_promotion
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
@@ -144,7 +144,7 @@ async def test_a_strategy_under_a_stable_emergency_is_protected_only_in_a_freeze
     await start(served, ADMIN, strategy={"condition": "version = 0.1"})
     await override(served, ADMIN, "CVE-2026-1")
     state = served.replica.state
-    draft = promoted(state, history_of(state, "zone", "r1").revisions[0].rollout, 1)
+    draft = draft_promotion(state, read_policy_history(state, "zone", "r1").revisions[0].rollout, 1)
     assert draft is not None
     await write(served, *draft)
     await edit(served, ALICE, strategy={"condition": "version = 0.2"})
@@ -179,7 +179,7 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
         with pytest.raises(AccessDenied, match="overriding a freeze"):
             await above.control_rollout(request, ZONE_ADMIN)
         await above.control_rollout(request, FLEET_ADMIN)
-        emergency = history_of(zone.here.state, ZONE, "r1").revisions[0].emergency
+        emergency = read_policy_history(zone.here.state, ZONE, "r1").revisions[0].emergency
         assert emergency is not None
         assert emergency.domain == ROOT
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.fleet.assignment.states import State
+from controller.fleet.assignment.states import StepPhase
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import timestamp
 from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE
@@ -188,15 +188,15 @@ async def test_a_node_at_intervals_gets_time_for_its_visits_and_soaks_until_the_
     fact = controller.body(ROOT, f"commands/{command}", COMMAND)
     assert fact.expire_time.seconds - fact.issue_time.seconds > 6 * 3600
     await controller.clock.advance(seconds=30)
-    assert step_state(controller, "n1") is State.UPDATING
+    assert step_state(controller, "n1") is StepPhase.UPDATING
     done = command_pb2.Delivery(command_id=command, node="n1", state="DELIVERY_STATE_SUCCEEDED")
     await submit(controller, partial(visit, node="n1"))
     await controller.clock.advance(seconds=1)
     await submit(controller, partial(deliver, answer=done))
     await controller.clock.advance(seconds=30)
-    assert step_state(controller, "n1") is State.SOAKING
+    assert step_state(controller, "n1") is StepPhase.SOAKING
     await submit(controller, partial(visit, node="n1"))
-    await until(lambda: step_state(controller, "n1") is State.SUCCEEDED)
+    await until(lambda: step_state(controller, "n1") is StepPhase.SUCCEEDED)
 
 
 async def test_a_job_has_no_component_order(controller: Controller) -> None:

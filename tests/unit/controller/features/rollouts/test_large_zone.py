@@ -6,7 +6,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from controller.fleet.assignment.states import State
+from controller.fleet.assignment.states import StepPhase
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
@@ -29,7 +29,7 @@ async def test_a_node_has_soaked_only_when_it_is_heard_again(tmp_path: Path) -> 
         await until(lambda: updating(controller) == ["n1"])
         await submit(controller, partial(report, node="n1", version="2.0"))
         await controller.clock.advance(seconds=10)
-        assert step_state(controller, "n1") is State.SOAKING
+        assert step_state(controller, "n1") is StepPhase.SOAKING
         table.heard("n1", None, 0, time.monotonic())
         await controller.clock.advance(seconds=3)
-        assert step_state(controller, "n1") is State.SUCCEEDED
+        assert step_state(controller, "n1") is StepPhase.SUCCEEDED

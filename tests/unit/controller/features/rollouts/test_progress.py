@@ -10,7 +10,7 @@ from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.progress import MAX_CANARIES, advance_waves
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.verdict import why_unsafe
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
@@ -20,7 +20,7 @@ def advanced(
 ) -> tuple[RolloutRun, bool]:
     run = RolloutRun(waves=[first, rest], released_waves=1, **fields)
     rollout = Rollout(
-        Run("top", "top", "policies/p"), RolloutStrategy(waves=[wave or {"percent": 10}])
+        DomainRun("top", "top", "policies/p"), RolloutStrategy(waves=[wave or {"percent": 10}])
     )
     return run, advance_waves(run, rollout)
 

@@ -13,13 +13,13 @@ import pytest
 
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.fleet.assignment.record import assignment_of
-from controller.fleet.assignment.states import State
+from controller.fleet.assignment.record import read_assignment
+from controller.fleet.assignment.states import StepPhase
 from controller.fleet.facts import timestamp
 from controller.fleet.revisions.edits import write_policy
-from controller.fleet.revisions.history import history_of
-from controller.fleet.rollouts.controls import stopped_by_user
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.rollouts.controls import draft_user_stop
+from controller.fleet.rollouts.runs import DomainRun
 from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key
@@ -114,7 +114,7 @@ async def test_a_deleted_node_frees_its_slot(controller: Controller) -> None:
 async def test_a_silent_node_keeps_its_slot(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, max_unavailable=1, max_failures=5, node_timeout=NO_TIME)
-    await until(lambda: step_state(controller, "n1") is State.SILENT)
+    await until(lambda: step_state(controller, "n1") is StepPhase.SILENT)
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["n1"]
     assert "nodes that are down hold all slots" in (await rollout(controller)).reason
@@ -138,7 +138,7 @@ async def test_a_smaller_budget_applies_to_steps_that_replace_others(
 async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(
     controller: Controller,
 ) -> None:
-    replica, run = controller.replica, Run(ROOT, ROOT, "policies/r1")
+    replica, run = controller.replica, DomainRun(ROOT, ROOT, "policies/r1")
     await add_nodes(controller, "n1")
     with patch.object(Engine, "write", return_value=None):
         await start(controller)
@@ -276,8 +276,8 @@ async def test_steps_without_a_slot_come_first(controller: Controller) -> None:
         )
         await until_shown(controller, COMPLETED, f"domains/{ROOT}/policies/{policy}")
     await add_nodes(controller, "n1")
-    await until(lambda: step_state(controller, "n1") is State.UPDATING)
-    assert len(assignment_of(controller.replica.state, ROOT, "nodes/n1").pins) == 2
+    await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
+    assert len(read_assignment(controller.replica.state, ROOT, "nodes/n1").pins) == 2
 
 
 # Failures, pauses and aborts.
@@ -315,7 +315,7 @@ async def test_resume_accepts_the_failures_so_far_and_only_retry_repeats_them(
     shown = await rollout(controller)
     assert (shown.state, shown.waves[0].failed, shown.stable_revision) == (RUNNING, 2, "")
     await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
-    await until(lambda: step_state(controller, "n1") is State.UPDATING)
+    await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
 
 
 async def test_failures_still_count_when_their_wave_is_removed(controller: Controller) -> None:
@@ -388,7 +388,7 @@ async def test_a_node_is_stuck_only_after_its_update_has_ended(controller: Contr
     verifying = partial(report, update=node_pb2.UPDATE_STATE_VERIFYING)
     await submit(controller, partial(verifying, node="n1", version="2.0", health=FAILED))
     await controller.clock.advance(seconds=10)
-    assert step_state(controller, "n1") is State.UPDATING
+    assert step_state(controller, "n1") is StepPhase.UPDATING
     await crash(controller, "n1")
     await update(controller, "n1")
 
@@ -440,9 +440,9 @@ async def test_a_pruned_aborted_revision_rolls_back_during_a_pause(controller: C
 
     def abort_prune_and_pause(proposal: Proposal) -> None:
         def stop(action: rollout_pb2.RolloutAction) -> str:
-            latest = history_of(proposal, ROOT, "r1").revisions[0]
+            latest = read_policy_history(proposal, ROOT, "r1").revisions[0]
             request = rollout_pb2.ControlRolloutRequest(action=action)
-            draft = stopped_by_user(
+            draft = draft_user_stop(
                 proposal, latest.rollout, request, "user:test", proposal.wall_ms
             )
             assert draft is not None
@@ -454,7 +454,7 @@ async def test_a_pruned_aborted_revision_rolls_back_during_a_pause(controller: C
             spec = policy_pb2.PolicySpec(components=app(version), strategy={})
             write_policy(proposal, ROOT, "r1", spec, principal="user:test")
         stop(rollout_pb2.ROLLOUT_ACTION_PAUSE)
-        assert history_of(proposal, ROOT, "r1").find(aborted) is None
+        assert read_policy_history(proposal, ROOT, "r1").find(aborted) is None
 
     with patch("controller.fleet.revisions.edits.MAX_REVISIONS", 1):
         await submit(controller, abort_prune_and_pause)
@@ -511,7 +511,7 @@ async def test_a_step_in_an_unknown_state_counts_as_silent(controller: Controlle
     await start(controller, max_unavailable=1, max_failures=5)
     await until(lambda: updating(controller))
     record = NODE_ASSIGNMENT.message()
-    record.CopyFrom(assignment_of(controller.replica.state, ROOT, "nodes/n1"))
+    record.CopyFrom(read_assignment(controller.replica.state, ROOT, "nodes/n1"))
     record.steps[0].state = 99  # type: ignore[assignment]
     await controller.write(Key(ROOT, "nodes/n1", NODE_ASSIGNMENT), record)
     await controller.clock.advance(seconds=10)

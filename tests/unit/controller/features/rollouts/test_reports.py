@@ -14,7 +14,7 @@ import pytest
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.facts import timestamp
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formatting import enum_field_name
 from souverix.v1 import attention_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
@@ -66,7 +66,7 @@ async def test_an_explanation_leaves_out_a_deleted_domain(controller: Controller
     lab = domain_pb2.CreateDomainRequest(domain_id="lab", spec=domain_pb2.DomainSpec(parent=ROOT))
     await controller.stub.CreateDomain(lab)
     await start(controller)
-    part = Run("lab", ROOT, "policies/r1").key_in("lab")
+    part = DomainRun("lab", ROOT, "policies/r1").key_in("lab")
     await until(lambda: part.read(controller.replica.state) is not None)
     assert await domains() == [ROOT, "lab"]
     deletion = domain_pb2.DeleteDomainRequest(name="domains/lab")
@@ -200,7 +200,7 @@ async def test_a_completed_rollout_counts_a_new_node_without_a_write(
     await start(controller)
     await update(controller, "n1")
     await until_shown(controller, COMPLETED)
-    key = Run(ROOT, ROOT, "policies/r1").key_in(ROOT)
+    key = DomainRun(ROOT, ROOT, "policies/r1").key_in(ROOT)
     record = key.read(controller.replica.state)
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="late"))
     await controller.clock.advance(seconds=5)

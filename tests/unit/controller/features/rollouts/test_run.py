@@ -17,7 +17,7 @@ from controller.features.rollouts.run import (
     next_run,
     read_tree_view,
 )
-from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.runs import DomainRun
 from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 from tests.federation_fixture import ROOT, root_controller
@@ -38,7 +38,7 @@ class Tree:
 
     def __init__(self, **strategy: Any) -> None:
         self.rollout = Rollout(
-            Run("top", "top", "policies/p"), RolloutStrategy(**strategy), "1", "1"
+            DomainRun("top", "top", "policies/p"), RolloutStrategy(**strategy), "1", "1"
         )
         self.top, self.zones = RolloutRun(), dict[str, RolloutRun]()
 
@@ -76,7 +76,9 @@ def test_a_reduced_budget_also_holds_in_the_zones() -> None:
 
 def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
     root = root_controller()
-    rollout = Rollout(Run(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1")
+    rollout = Rollout(
+        DomainRun(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1"
+    )
     for zone in "ab":
         root.declare(zone, ROOT)
     forged = RolloutRun(holder="b/1", upstream={"top/1": RolloutAccount(granted=2, returned=2)})

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.fleet.assignment.states import State
+from controller.fleet.assignment.states import StepPhase
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE
 from souverix.client.software import build_software_rows
@@ -191,6 +191,6 @@ async def test_a_rollout_does_not_succeed_with_another_content(root: Controller)
     await start(root, target=V2)
     await until(lambda: step_state(root, "n1") is not None)
     await root.clock.advance(seconds=30)
-    assert step_state(root, "n1") is State.UPDATING
+    assert step_state(root, "n1") is StepPhase.UPDATING
     await report(root, intact("app"))
-    await until(lambda: step_state(root, "n1") is State.SUCCEEDED)
+    await until(lambda: step_state(root, "n1") is StepPhase.SUCCEEDED)

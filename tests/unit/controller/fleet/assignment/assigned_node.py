@@ -9,18 +9,18 @@ from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.following import Followed, follow
-from controller.fleet.assignment.membership import move_assigned_node, reassigning
-from controller.fleet.assignment.record import step_of, write_assignment
-from controller.fleet.assignment.rules import choose, id_of
-from controller.fleet.assignment.states import State
-from controller.fleet.assignment.stepping import Started, start_step
+from controller.fleet.assignment.following import StepProgress, advance_steps
+from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
+from controller.fleet.assignment.record import find_step, write_assignment
+from controller.fleet.assignment.rules import choose_revision, id_or_empty
+from controller.fleet.assignment.states import StepPhase
+from controller.fleet.assignment.stepping import StartResult, start_step
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.facts import timestamp
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import write_policy
-from controller.fleet.revisions.history import PolicyHistory, history_of
-from controller.fleet.rollouts.controls import control
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
+from controller.fleet.rollouts.controls import draft_policy_action
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.events.aspects import (
@@ -80,7 +80,7 @@ class Site:
     # Policies.
 
     def history(self, policy: str = "base", owner: str = ROOT) -> PolicyHistory:
-        return history_of(self.root.state, owner, policy)
+        return read_policy_history(self.root.state, owner, policy)
 
     def edit(
         self,
@@ -93,12 +93,12 @@ class Site:
         fields.setdefault("strategy", {})
         new = None if components is None else policy_pb2.PolicySpec(components=components, **fields)
         self.submit(lambda p: write_policy(p, owner, policy, new, principal=USER))
-        return id_of(self.history(policy, owner).latest)
+        return id_or_empty(self.history(policy, owner).latest)
 
     def promote(self, policy: str = "base", owner: str = ROOT) -> None:
         current = self.history(policy, owner).current
         assert current is not None
-        draft = marks.promoted(self.root.state, current.rollout, self.root.now_ms)
+        draft = marks.draft_promotion(self.root.state, current.rollout, self.root.now_ms)
         assert draft is not None
         key, body = draft
         self.submit(lambda p: p.write(*key, body, principal=USER))
@@ -108,7 +108,7 @@ class Site:
             action=f"ROLLOUT_ACTION_{action}", reason="test"
         )
         self.submit(
-            lambda p: control(
+            lambda p: draft_policy_action(
                 p,
                 WriteContext(p, USER, False).write,
                 self.history(),
@@ -139,7 +139,7 @@ class Site:
 
     def _reassign(self, aspect: Aspect, body: Any) -> None:
         def decide(proposal: Proposal) -> None:
-            with reassigning(proposal, self.domain, NODE, USER):
+            with reassign_on_change(proposal, self.domain, NODE, USER):
                 proposal.write(self.domain, NODE, aspect, body, principal=USER)
 
         self.submit(decide)
@@ -186,11 +186,11 @@ class Site:
 
     # Steps.
 
-    def step(self, policy: str = "base", *, has_free_slot: bool = True) -> Started:
+    def step(self, policy: str = "base", *, has_free_slot: bool = True) -> StartResult:
         """Starts the node's next step as if its wave were open."""
         node, name = self.node, name_of(policy)
         own = node.assignments.revision(name, node.pinned(name))
-        revision = choose(
+        revision = choose_revision(
             self.history(policy),
             node.pinned(name),
             is_pin_aborted=bool(own and own.is_aborted),
@@ -209,16 +209,18 @@ class Site:
         self.submit(lambda p: write_assignment(p, self.domain, NODE, node.record, USER))
         return started
 
-    def follow(self, after_ms: int = 0, *, is_heard: bool = True) -> Followed:
+    def follow(self, after_ms: int = 0, *, is_heard: bool = True) -> StepProgress:
         self.root.now_ms += after_ms
-        followed = follow(self.root.state, self.domain, NODE, self.root.now_ms, lambda: is_heard)
+        followed = advance_steps(
+            self.root.state, self.domain, NODE, self.root.now_ms, lambda: is_heard
+        )
         if followed.is_changed:
             self.submit(lambda p: write_assignment(p, self.domain, NODE, followed.record, USER))
         return followed
 
-    def state(self, policy: str = "base") -> State | None:
-        step = step_of(self.node.record, name_of(policy))
-        return State(step.state) if step else None
+    def state(self, policy: str = "base") -> StepPhase | None:
+        step = find_step(self.node.record, name_of(policy))
+        return StepPhase(step.state) if step else None
 
     def standing(self, policy: str = "base") -> Standing:
         return Standings.FromString(self.node.standings()).policies[name_of(policy)]
@@ -241,5 +243,5 @@ def updating() -> Site:
     """Returns a site whose node has just started a step from `V1` to `V2`."""
     site = running()
     site.edit(V2)
-    assert site.step() is Started.TOOK_SLOT
+    assert site.step() is StartResult.TOOK_SLOT
     return site

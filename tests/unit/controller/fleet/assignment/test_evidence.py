@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.assignment.evidence import REACTION_MS, observe
-from controller.fleet.assignment.report import Report
-from controller.fleet.assignment.states import Observation, State
+from controller.fleet.assignment.report import LatestReport
+from controller.fleet.assignment.states import StepObservation, StepPhase
 from controller.fleet.facts import timestamp
-from controller.fleet.rollouts.strategy import Limits
+from controller.fleet.rollouts.strategy import StepLimits
 from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import node_pb2
 
@@ -21,7 +21,7 @@ UNKNOWN = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 
 
 def step(
-    state: State = State.UPDATING, since_ms: int = 0, known: node_pb2.RuntimeHealth = OK
+    state: StepPhase = StepPhase.UPDATING, since_ms: int = 0, known: node_pb2.RuntimeHealth = OK
 ) -> assignment_pb2.Step:
     """A step to bring version 2.0 to a node. It has been in its state since `since_ms` after it began."""
     return assignment_pb2.Step(
@@ -59,12 +59,12 @@ def seen(
     after_ms: int = 1000,
     *,
     is_live: bool = True,
-) -> Observation | None:
+) -> StepObservation | None:
     live_since_ms = BEGAN_MS - 60_000 if is_live else None
     return observe(
         step,
-        Report(report),
-        Limits(SOAK_MS, TIMEOUT_MS),
+        LatestReport(report),
+        StepLimits(SOAK_MS, TIMEOUT_MS),
         BEGAN_MS + after_ms,
         live_since_ms,
     )
@@ -73,16 +73,16 @@ def seen(
 @pytest.mark.parametrize(
     ("told", "expected"),
     [
-        (report(10), Observation.TARGET_RUNNING),
+        (report(10), StepObservation.TARGET_RUNNING),
         (report(-10), None),
         (report(10, version="1.0"), None),
         (report(10, health=UNKNOWN), None),
-        (report(10, health=DEGRADED), Observation.UNHEALTHY),
+        (report(10, health=DEGRADED), StepObservation.UNHEALTHY),
         (report(10, version="1.0", update=node_pb2.UPDATE_STATE_SUCCEEDED), None),
         (report(10, update=node_pb2.UPDATE_STATE_VERIFYING), None),
         (
             report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK),
-            Observation.FELL_BACK,
+            StepObservation.FELL_BACK,
         ),
     ],
     ids=[
@@ -97,53 +97,56 @@ def seen(
     ],
 )
 def test_only_the_measured_target_and_health_are_evidence(
-    told: node_pb2.ActualState, expected: Observation | None
+    told: node_pb2.ActualState, expected: StepObservation | None
 ) -> None:
     assert seen(step(), told) is expected
 
 
 def test_a_node_that_was_degraded_before_may_stay_so() -> None:
-    assert seen(step(known=DEGRADED), report(10, health=DEGRADED)) is Observation.TARGET_RUNNING
+    assert seen(step(known=DEGRADED), report(10, health=DEGRADED)) is StepObservation.TARGET_RUNNING
 
 
 def test_the_soak_time_begins_when_the_node_shows_the_target() -> None:
-    soaking = step(State.SOAKING, since_ms=50_000)
+    soaking = step(StepPhase.SOAKING, since_ms=50_000)
     assert seen(soaking, report(50_000), SOAK_MS) is None
-    assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is Observation.SOAKED
+    assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is StepObservation.SOAKED
     assert seen(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
 
 
 def test_a_linked_node_that_had_the_target_before_need_not_report_again() -> None:
     assert seen(step(), report(-10), REACTION_MS - 1) is None
-    assert seen(step(), report(-10), REACTION_MS) is Observation.TARGET_RUNNING
+    assert seen(step(), report(-10), REACTION_MS) is StepObservation.TARGET_RUNNING
     assert seen(step(), report(-10), REACTION_MS, is_live=False) is None
     assert seen(step(), report(-10, version="1.0"), REACTION_MS) is None
 
 
 def test_a_node_that_has_just_come_back_gets_time_to_report() -> None:
-    now_ms, limits = BEGAN_MS + 5 * REACTION_MS, Limits(SOAK_MS, TIMEOUT_MS)
+    now_ms, limits = BEGAN_MS + 5 * REACTION_MS, StepLimits(SOAK_MS, TIMEOUT_MS)
     for linked_ms, expected in (
         (REACTION_MS - 1, None),
-        (REACTION_MS, Observation.TARGET_RUNNING),
+        (REACTION_MS, StepObservation.TARGET_RUNNING),
     ):
-        assert observe(step(), Report(report(-10)), limits, now_ms, now_ms - linked_ms) is expected
+        assert (
+            observe(step(), LatestReport(report(-10)), limits, now_ms, now_ms - linked_ms)
+            is expected
+        )
 
 
 def test_an_earlier_update_to_the_target_that_failed_says_nothing_about_this_one() -> None:
     failed_before = report(-10, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    assert seen(step(), failed_before, REACTION_MS) is Observation.TARGET_RUNNING
+    assert seen(step(), failed_before, REACTION_MS) is StepObservation.TARGET_RUNNING
 
 
 def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
     away = seen(step(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
     unchanged = seen(step(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
-    assert (away, unchanged) == (Observation.OVERDUE, Observation.OVERDUE)
+    assert (away, unchanged) == (StepObservation.OVERDUE, StepObservation.OVERDUE)
 
 
 def test_an_update_counts_by_its_step_also_when_the_clock_of_the_node_was_set_back() -> None:
     told = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     told.components[0].updates[0].attempt = step().id
-    assert seen(step(), told) is Observation.FELL_BACK
+    assert seen(step(), told) is StepObservation.FELL_BACK
     later = report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     later.components[0].updates[0].attempt = "another"
     assert seen(step(), later) is None
@@ -151,8 +154,8 @@ def test_an_update_counts_by_its_step_also_when_the_clock_of_the_node_was_set_ba
 
 def test_a_node_that_watches_its_update_is_not_updated_yet() -> None:
     watching = report(10, update=node_pb2.UPDATE_STATE_SOAKING)
-    assert seen(step(), watching) is Observation.TARGET_RUNNING
-    assert seen(step(State.SOAKING), watching, 2 * SOAK_MS) is None
+    assert seen(step(), watching) is StepObservation.TARGET_RUNNING
+    assert seen(step(StepPhase.SOAKING), watching, 2 * SOAK_MS) is None
 
 
 def test_one_failed_component_fails_the_step_when_all_have_gone_back() -> None:
@@ -162,9 +165,9 @@ def test_one_failed_component_fails_the_step_when_all_have_gone_back() -> None:
     of_db.state = node_pb2.UPDATE_STATE_ROLLING_BACK
     assert seen(both, told) is None
     of_db.state = node_pb2.UPDATE_STATE_ROLLED_BACK
-    assert seen(both, told) is Observation.FELL_BACK
+    assert seen(both, told) is StepObservation.FELL_BACK
 
 
 def test_a_node_that_had_failed_before_must_not_stay_so() -> None:
     failed = node_pb2.RUNTIME_HEALTH_FAILED
-    assert seen(step(known=failed), report(10, health=failed)) is Observation.UNHEALTHY
+    assert seen(step(known=failed), report(10, health=failed)) is StepObservation.UNHEALTHY

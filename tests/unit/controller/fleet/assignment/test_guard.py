@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.states import State
-from controller.fleet.assignment.stepping import Started
+from controller.fleet.assignment.states import StepPhase
+from controller.fleet.assignment.stepping import StartResult
 from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
@@ -56,13 +56,13 @@ def test_without_drift_correction_a_retry_delivers_what_the_guard_has_released()
     site = corrected(V2)
     site.configure()
     site.edit(V1)
-    assert site.step() is Started.PINNED
+    assert site.step() is StartResult.PINNED
     artifact = ARTIFACT.require(site.root.state, "a", "artifacts/sip")
     artifact.ClearField("irreversible_reason")
     site.write(ARTIFACT, artifact, "artifacts/sip")
     assert not site.delivered(), "the downgrade has had no canary"
     site.control("RETRY")
-    assert (site.step(), site.delivered()) == (Started.TOOK_SLOT, V1)
+    assert (site.step(), site.delivered()) == (StartResult.TOOK_SLOT, V1)
 
 
 def test_other_downgrades_are_delivered() -> None:
@@ -80,7 +80,7 @@ def test_an_abort_does_not_roll_a_stuck_node_back_across_no_way_back() -> None:
     site.control("ABORT")
     site.step()
     site.follow()
-    assert (site.delivered(), site.state()) == ({}, State.STUCK)
+    assert (site.delivered(), site.state()) == ({}, StepPhase.STUCK)
 
 
 def test_the_agent_learns_which_versions_it_must_not_leave() -> None:
@@ -105,6 +105,6 @@ def test_removing_the_last_value_clears_only_a_declared_configuration(was_declar
     site = corrected({"sip": spec("1.0", port=1)})
     site.report({"sip": spec("1.0", port=1)}, declared=was_declared)
     site.edit(V1)
-    assert site.step() is (Started.TOOK_SLOT if was_declared else Started.PINNED)
+    assert site.step() is (StartResult.TOOK_SLOT if was_declared else StartResult.PINNED)
     assert site.delivered() == V1
     assert site.sent().components["sip"].HasField("document") == was_declared

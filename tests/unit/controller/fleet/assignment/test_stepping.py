@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.rules import choose
-from controller.fleet.assignment.stepping import Started
+from controller.fleet.assignment.rules import choose_revision
+from controller.fleet.assignment.stepping import StartResult
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE, NODE_ASSIGNMENT, SUPPLY_POLICY
 from souverix.internal.v1 import assignment_pb2
@@ -31,7 +31,7 @@ def test_the_three_rules() -> None:
 
     def chosen(pinned: str, is_wave_open: bool = False, needs_repair: bool = False) -> str:
         own = site.history().find(pinned)
-        return choose(
+        return choose_revision(
             site.history(),
             pinned,
             is_pin_aborted=bool(own and own.is_aborted),
@@ -55,9 +55,9 @@ def test_drift_correction_delivers_the_assigned_revision() -> None:
     site = running()
     site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     site.edit(V2)
-    assert site.step(has_free_slot=False) is Started.NOTHING
+    assert site.step(has_free_slot=False) is StartResult.NOTHING
     assert site.delivered() == V1
-    assert site.step() is Started.TOOK_SLOT
+    assert site.step() is StartResult.TOOK_SLOT
     assert site.delivered() == V2
 
 
@@ -82,23 +82,23 @@ def test_an_overridden_node_needs_no_slot_and_names_the_source() -> None:
     site.edit(V1, "trial", priority=1, strategy=None)
     site.edit(V2)
     assert (site.standing().changes, site.standing().overridden_by) == (False, name_of("trial"))
-    assert site.step(has_free_slot=False) is Started.PINNED
+    assert site.step(has_free_slot=False) is StartResult.PINNED
 
 
 def test_a_node_that_already_runs_the_revision_needs_no_slot() -> None:
     site = running()
     site.report(V2)
     site.edit(V2, version="v2")
-    assert site.step() is Started.PINNED
+    assert site.step() is StartResult.PINNED
     assert (site.delivered(), site.sent().policy_version) == ({}, "v2")
 
 
 def test_a_node_takes_one_step_at_a_time_unless_it_is_stuck() -> None:
     site = updating()
     site.edit({"sip": spec(port=1)}, "site")
-    assert site.step("site") is Started.NOTHING
+    assert site.step("site") is StartResult.NOTHING
     site.report(V2, DOWN)
-    assert site.step("site") is Started.TOOK_SLOT
+    assert site.step("site") is StartResult.TOOK_SLOT
 
 
 def test_a_failed_spec_is_tried_again_only_after_a_retry() -> None:
@@ -106,11 +106,11 @@ def test_a_failed_spec_is_tried_again_only_after_a_retry() -> None:
     first_attempt = site.sent().terms.attempt
     site.report(V1, fell_back=True)
     site.edit(V2, priority=1)
-    assert site.step() is Started.PINNED
+    assert site.step() is StartResult.PINNED
     assert site.standing().has_failed
     site.control("RETRY")
     assert site.standing().changes
-    assert site.step() is Started.TOOK_SLOT
+    assert site.step() is StartResult.TOOK_SLOT
     assert site.sent().terms.attempt not in ("", first_attempt)
 
 
@@ -143,7 +143,7 @@ def test_a_retry_does_not_use_an_undelivered_override_as_its_canary() -> None:
     site.override(sip=spec("1.5"))
     site.edit(V2)
     site.control("RETRY")
-    assert site.step() is Started.PINNED
+    assert site.step() is StartResult.PINNED
 
 
 def test_a_retry_does_not_deliver_an_overriding_version_with_its_configuration() -> None:
@@ -151,7 +151,7 @@ def test_a_retry_does_not_deliver_an_overriding_version_with_its_configuration()
     site.override(sip=spec("1.5"))
     site.edit({"sip": spec("2.0", port=1)})
     site.control("RETRY")
-    assert site.step() is Started.PINNED
+    assert site.step() is StartResult.PINNED
 
 
 def test_a_new_strategy_does_not_use_an_undelivered_override_as_its_canary() -> None:
@@ -160,7 +160,7 @@ def test_a_new_strategy_does_not_use_an_undelivered_override_as_its_canary() -> 
     site.edit(V2)
     assert site.standing().changes
     site.override(sip=spec("1.5"))
-    assert site.step() is Started.PINNED
+    assert site.step() is StartResult.PINNED
 
 
 def test_a_started_step_can_use_the_window_until_it_closes() -> None:
@@ -177,7 +177,7 @@ def test_an_unverified_version_blocks_the_step() -> None:
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     site.write(SUPPLY_POLICY, enforced, "domains/a")
     assert "sip 2.0 has none" in site.standing().blocker
-    assert site.step() is Started.NOTHING
+    assert site.step() is StartResult.NOTHING
 
 
 def test_a_step_does_not_uncover_another_policys_purge() -> None:
@@ -185,7 +185,7 @@ def test_a_step_does_not_uncover_another_policys_purge() -> None:
     site.edit({"sip": node_pb2.ComponentSpec(updater="purged")}, "old", priority=-1, strategy=None)
     site.edit(None)
     assert "delete the data of sip" in site.standing().blocker
-    assert site.step() is Started.NOTHING
+    assert site.step() is StartResult.NOTHING
 
 
 def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> None:
@@ -193,27 +193,29 @@ def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> No
     site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     site.edit({"sip": spec("0.1")}, "old", priority=-1, strategy=None)
     site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment(pins={name_of("base"): "2-00000000"}))
-    assert (site.step(), site.delivered()) == (Started.NOTHING, {})
+    assert (site.step(), site.delivered()) == (StartResult.NOTHING, {})
     assert "until it has revision number 2" in site.node.blocker
     site.edit(V3)
     assert not site.delivered()
-    assert (site.step(), site.delivered()) == (Started.TOOK_SLOT, V3)
+    assert (site.step(), site.delivered()) == (StartResult.TOOK_SLOT, V3)
 
 
 def test_a_concurrent_record_does_not_undo_a_later_step() -> None:
     site = updating()
     earlier = site.node.record
     site.control("ABORT")
-    assert site.step() is Started.KEPT_SLOT
+    assert site.step() is StartResult.KEPT_SLOT
     rolled_back = site.node.record
     site.write(NODE_ASSIGNMENT, earlier, context=())
     assert site.node.record == rolled_back
 
 
 @pytest.mark.parametrize("stored", [[], [{"name": "sip", "is_unmanaged": True}]])
-@pytest.mark.parametrize(("version", "started"), [("2.0", Started.PINNED), ("", Started.TOOK_SLOT)])
+@pytest.mark.parametrize(
+    ("version", "started"), [("2.0", StartResult.PINNED), ("", StartResult.TOOK_SLOT)]
+)
 def test_a_node_that_only_stores_configuration_takes_no_slot_for_a_version(
-    stored: list[dict[str, object]], version: str, started: Started
+    stored: list[dict[str, object]], version: str, started: StartResult
 ) -> None:
     """Such a step would never finish, or would pass as a canary without running the version."""
     site = Site()

@@ -9,9 +9,9 @@ import pytest
 
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS, write_policy
-from controller.fleet.revisions.history import PolicyHistory, history_of, revision_of
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history, read_revision
 from controller.fleet.revisions.marks import RolloutId
-from controller.fleet.rollouts.controls import control
+from controller.fleet.rollouts.controls import draft_policy_action
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import APPROVAL_REQUIREMENT, DOMAIN_SPEC
 from federation.writes.lost_changes import write_deletion_conflicts
@@ -33,7 +33,7 @@ class Site:
 
     @property
     def history(self) -> PolicyHistory:
-        return history_of(self.controller.state, OWNER, "p", self.domain)
+        return read_policy_history(self.controller.state, OWNER, "p", self.domain)
 
     @property
     def order(self) -> list[str]:
@@ -61,11 +61,11 @@ class Site:
         return revision
 
     def promote(self, revision: str) -> None:
-        self.mark(marks.promoted, revision, self.controller.now_ms)
+        self.mark(marks.draft_promotion, revision, self.controller.now_ms)
 
     def fail(self, revision: str, *, abort: bool, cause: str = "failure") -> bool:
         return self.mark(
-            marks.stopped,
+            marks.draft_stop,
             revision,
             self.domain,
             cause=cause,
@@ -89,10 +89,10 @@ class Site:
         request = rollout_pb2.ControlRolloutRequest(action=f"ROLLOUT_ACTION_{action}", **fields)
         user = f"user:{self.domain}"
         return self.controller.submit(
-            lambda p: control(
+            lambda p: draft_policy_action(
                 p,
                 partial(p.write, principal=user),
-                history_of(p, OWNER, "p"),
+                read_policy_history(p, OWNER, "p"),
                 request,
                 user,
                 p.wall_ms,
@@ -100,7 +100,7 @@ class Site:
         )
 
     def is_paused(self, revision: str) -> bool:
-        return marks.marks_of(
+        return marks.read_marks(
             self.controller.state, RolloutId(OWNER, "p", revision), self.domain
         ).is_paused
 
@@ -255,11 +255,11 @@ def test_a_resumed_failure_does_not_pause_again(owner: Site, zone: Site) -> None
     zone.fail(revision, abort=False)
     assert zone.is_paused(revision)
     owner.sync(zone)
-    assert owner.mark(marks.adopted, revision, OWNER)
+    assert owner.mark(marks.draft_adoption, revision, OWNER)
     assert owner.is_paused(revision)
     owner.control("RESUME")
     owner.sync(zone)
-    assert not owner.mark(marks.adopted, revision, OWNER)
+    assert not owner.mark(marks.draft_adoption, revision, OWNER)
     assert not zone.fail(revision, abort=False)
     assert not zone.is_paused(revision)
     assert zone.fail(revision, abort=False, cause="another failure")
@@ -275,7 +275,7 @@ def test_a_zone_cannot_forge_or_flood_the_stops_of_the_owner(owner: Site, zone: 
     ]
     zone.controller.submit(lambda p: p.write(*key, key.aspect.message(stops=forged), principal="c"))
     owner.sync(zone)
-    owner.mark(marks.adopted, revision, OWNER)
+    owner.mark(marks.draft_adoption, revision, OWNER)
     [stop] = owner.history.revisions[0].marks.stops
     assert (stop.domain, stop.principal) == ("zone", "controller:zone-control")
     assert len(stop.reason) == marks.MAX_REASON_LENGTH
@@ -344,7 +344,7 @@ def test_pruning_keeps_the_revisions_that_any_domain_uses(owner: Site, zone: Sit
     released = [owner.release(f"2.{minor}") for minor in range(15)]
     latest = owner.write("3")
     assert owner.order == [latest, *released[::-1][: 1 + EARLIER_REVISIONS], in_zone, baseline]
-    assert revision_of(owner.controller.state, owner.history, released[0]) is not None
+    assert read_revision(owner.controller.state, owner.history, released[0]) is not None
     owner.sync(zone)
     assert zone.ids("current", "baseline") == [in_zone, baseline]
 
@@ -363,7 +363,7 @@ def test_a_history_is_cached_until_a_committed_change(owner: Site) -> None:
     def draft_and_revert(proposal: Proposal) -> None:
         mark = proposal.mark()
         write_policy(proposal, OWNER, "p", None, principal="user:a")
-        assert history_of(proposal, OWNER, "p").spec is None
+        assert read_policy_history(proposal, OWNER, "p").spec is None
         proposal.revert(mark)
         write_policy(proposal, OWNER, "other", policy_pb2.PolicySpec(), principal="user:a")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from controller.fleet.revisions.edits import write_policy
-from controller.fleet.revisions.history import history_of
-from controller.fleet.revisions.marks import stopped
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.marks import draft_stop
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import (
@@ -92,9 +92,9 @@ def put_policy(
 
 def stop(tree: MemoryController, *, abort: bool, domain: str = ROOT) -> None:
     """Pauses or aborts, in `domain`, the current revision of the root's policy "base"."""
-    current = history_of(tree.state, ROOT, "base").current
+    current = read_policy_history(tree.state, ROOT, "base").current
     assert current is not None
-    draft = stopped(
+    draft = draft_stop(
         tree.state,
         current.rollout,
         domain,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.assignment.report import Report
+from controller.fleet.assignment.report import LatestReport
 from controller.fleet.supply.applications import compare_updater
 from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import drift_pb2, node_pb2
@@ -44,4 +44,4 @@ def test_drift_and_rollouts_agree(
     found = f"drift {drift.blocker}" if drift.severity else "done"
     assert (found if is_known else "unknown").startswith(verdict)
     wanted = assignment_pb2.StepComponent(name="web", updater=declared)
-    assert Report(actual).has([wanted]) == (verdict == "done")
+    assert LatestReport(actual).has([wanted]) == (verdict == "done")

@@ -13,7 +13,7 @@ from controller.features.advisories.fixes.selection import MAX_ITEMS
 from controller.features.alerts.announcements import Announcements
 from controller.features.attention.feed import AttentionFeed
 from controller.features.supply.sboms.index import LiveSboms
-from controller.fleet.assignment.record import assignment_of
+from controller.fleet.assignment.record import read_assignment
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import INVENTORY
 from souverix.console.pages.attention import next_step_link
@@ -104,14 +104,14 @@ async def test_the_offered_rollout_reaches_only_nodes_with_the_component_and_end
     }
     await create_policy(root, "global/fix-web", "2", strategy={"waves": [{"percent": 10}]})
     await items(root, 1, "rollout status global/fix-web")
-    await until(lambda: assignment_of(root.state, "global", "nodes/n1").steps, "the update")
+    await until(lambda: read_assignment(root.state, "global", "nodes/n1").steps, "the update")
     await runs(root, "n1", "2")
     await items(root, 0)
     await root.clock.advance(seconds=90)
     request = rollout_pb2.GetRolloutRequest(name="domains/global/policies/fix-web")
     assert (await root.stub.GetRollout(request)).rollout.complete
     assert ended(root, [item]) == 1
-    assert not assignment_of(root.state, "global", "nodes/bare").steps
+    assert not read_assignment(root.state, "global", "nodes/bare").steps
 
 
 async def test_each_declaration_that_supplies_the_version_is_offered_in_turn(
