@@ -24,7 +24,7 @@ from souverix.node.link.joining import enroll_into, own_controller, pinned_roots
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import is_running, link_status
 from souverix.node.storage.state_format import check_state_format
-from souverix.node.updates.pin_files import pins_file_of
+from souverix.node.updates.pin_files import pins_file_path
 from souverix.settings.applications import UPDATERS
 from souverix.settings.options import option
 from souverix.settings.toml_file import read_toml
@@ -175,8 +175,8 @@ def join(
                 )
             )
         if pinned_signers is not None:
-            write_durably(pins_file_of(config), pinned_signers)
-            pins_file_of(config).chmod(0o644)
+            write_durably(pins_file_path(config), pinned_signers)
+            pins_file_path(config).chmod(0o644)
         _add_settings(config, new_settings)
     except OSError as error:
         raise SettingsInvalid(f"cannot write {error.filename}: {error.strerror}") from error

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import shutil
 
-from souverix.node.updates.declaration import SHIPPED
+from souverix.node.updates.declaration import BUILTIN_UPDATERS_DIR
 from tests.process.updated_nodes import Site
 
 #: Installs version 1.0 of `app` and of the package that it needs, and offers only the later ones.
@@ -27,7 +27,9 @@ echo 'deb [trusted=yes] file:/repository ./' > /etc/apt/sources.list
 
 def updater_behind(site: Site, name: str, *command: str) -> str:
     """Returns a program that calls a shipped updater through a command."""
-    copies = shutil.copytree(SHIPPED, site.federation.directory / f"{site.domain}-updaters")
+    copies = shutil.copytree(
+        BUILTIN_UPDATERS_DIR, site.federation.directory / f"{site.domain}-updaters"
+    )
     program = copies / "behind"
     program.write_text(f'#!/bin/sh\nexec {shlex.join([*command, str(copies / name)])} "$1"\n')
     program.chmod(0o755)

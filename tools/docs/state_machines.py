@@ -143,7 +143,7 @@ def machines() -> list[Machine]:
             "Update of a component",
             "souverix/node/updates/states.py",
             "One update of a component of a node.",
-            updates.State.STAGING,
+            updates.UpdateState.STAGING,
             updates.TRANSITIONS,
         ),
         Machine(

@@ -24,7 +24,7 @@ from souverix.node.settings import (
     load_settings,
 )
 from souverix.node.storage.statedir import check_owner, open_to_read
-from souverix.node.updates.pin_files import why_unprotected
+from souverix.node.updates.pin_files import find_unsafe_permissions
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.port import TelemetryUnavailable
 from souverix.telemetry.started import import_exporters
@@ -142,8 +142,8 @@ def _find_applications_problem(settings: Settings) -> str:
     directory = Path(settings.applications.directory)
     existing = next(filter(os.path.exists, (directory, *directory.parents)))
     if settings.use_updater_service:
-        return why_unprotected(existing)
-    return explain_unwritable(directory) or why_unprotected(existing, os.geteuid())
+        return find_unsafe_permissions(existing)
+    return explain_unwritable(directory) or find_unsafe_permissions(existing, os.geteuid())
 
 
 def _read_agent_keys(state_dir: Path) -> dict[str, bytes]:

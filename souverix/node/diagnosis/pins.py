@@ -10,18 +10,18 @@ from pathlib import Path
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
-from souverix.node.updates.pin_files import pins_file_of, why_unprotected
-from souverix.node.updates.records import Record, read_record
+from souverix.node.updates.pin_files import find_unsafe_permissions, pins_file_path
+from souverix.node.updates.records import ComponentRecord, read_record
 from souverix.trust.evidence.pins import read_pins
 
 
 def find_pin_warnings(settings_file: Path | None, settings: Settings) -> Iterator[Finding]:
     """Yields warnings about invalid pins and components without a pinned signer. Neither prevents startup."""
-    if settings_file is None or not os.path.lexists(file := pins_file_of(settings_file)):
+    if settings_file is None or not os.path.lexists(file := pins_file_path(settings_file)):
         return
     try:
         pins = read_pins(file.read_bytes())
-        if settings.use_updater_service and (problem := why_unprotected(file)):
+        if settings.use_updater_service and (problem := find_unsafe_permissions(file)):
             raise ValueError(problem)
     except (OSError, ValueError) as error:
         message = f"cannot use {file}, so all releases will be rejected: {error}"
@@ -42,7 +42,7 @@ def find_pin_warnings(settings_file: Path | None, settings: Settings) -> Iterato
 
 def _read_reported_problem(state_dir: Path, component: str) -> str:
     with contextlib.suppress(OSError, ValueError):
-        record = read_record(state_dir / COMPONENTS_DIRECTORY / component, Record)
+        record = read_record(state_dir / COMPONENTS_DIRECTORY / component, ComponentRecord)
         if record is not None and record.verification is not None:
             return record.verification.pins.problem
     return ""

@@ -11,7 +11,7 @@ from contextlib import suppress
 from grpc import StatusCode
 
 from souverix.node.settings import Settings
-from souverix.node.updates.declaration import Declared
+from souverix.node.updates.declaration import UpdaterServiceSettings
 from souverix.node.updates.installation import Installation
 from souverix.tunnels.frames import TunnelError
 from souverix.v1.tunnel_pb2 import TunnelRequest
@@ -68,7 +68,9 @@ def command_for(settings: Settings, request: TunnelRequest) -> list[str]:
 
 def _default_sources(settings: Settings) -> dict[str, str]:
     components = dict(settings.components)
-    declared = Declared(components=settings.components, applications=settings.applications)
+    declared = UpdaterServiceSettings(
+        components=settings.components, applications=settings.applications
+    )
     for name in settings.applications.added():
         installation = Installation(name, declared)
         with suppress(OSError, ValueError):  # The component's report tells what is wrong.

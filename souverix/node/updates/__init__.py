@@ -1,9 +1,9 @@
-"""Updates the components of a node, in a process of its own.
+"""The updater service: a separate process that updates a node's components.
 
-The process calls the components' updaters (docs/use/applications.md). It needs the rights to install; the agent
-does not. After any restart it continues the update. As a service of its own, it also goes on while the agent is
-restarted.
+The service runs each component's updater (docs/use/applications.md), so it needs permission to install software, while
+the agent does not. It resumes an interrupted update after any restart. When installed as its own system service, it
+also keeps running while the agent restarts.
 
-Both know each other only by the files in `records`. This package must not import gRPC, protobuf or asyncio: they would
-triple the process's memory.
+The agent and the service communicate only through files (see `records`). This package must not import gRPC, protobuf or
+asyncio, which would triple the memory use of the process.
 """

@@ -1,10 +1,10 @@
-"""`python -P -m souverix.node.updates SETTINGS_FILE STATE_DIR`: keeps the components of this node as they should be.
+"""Entry point of the updater service: `python -P -m souverix.node.updates SETTINGS_FILE STATE_DIR`.
 
-It ends on SIGTERM. An agent that starts it adds `--with-agent`: then it also ends with its standard input, and so with
-that agent. An update continues when the agent starts again.
+The process exits on SIGTERM. When the agent starts it as a child process, it passes `--with-agent`, and the process
+also exits when the agent closes its standard input. An interrupted update resumes when the agent restarts.
 
-Without that option it is a service, and may have more rights than the agent. Then the updaters' files are in
-STATE_DIR-updates, where the agent cannot write.
+Without that option, the process is a standalone service that may be more privileged than the agent. It then keeps the
+updaters' files in STATE_DIR-updates, which the agent cannot write.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.state_format import check_state_format
 from souverix.node.updates.applications import Applications
 from souverix.node.updates.component import Component
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, declared_in
-from souverix.node.updates.pin_files import pins_file_of
-from souverix.node.updates.work_directory import take_over, take_over_counters
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service_settings
+from souverix.node.updates.pin_files import pins_file_path
+from souverix.node.updates.work_directory import migrate_updater_files, migrate_verification_state
 from souverix.trust.durable_files import make_private_directory
 
 WITH_AGENT = "--with-agent"
 
 POLL_S = 1.0
-"""Seconds between two checks for new targets."""
+"""Interval between checks for new targets."""
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Runs until it is stopped. Raises ValueError for wrong settings, OSError and StateDirUnusable."""
-    # Absolute, because updaters run in a directory of their own.
-    settings_file, state_dir = (Path(each).absolute() for each in arguments[:2])
+    """Runs the service until stopped. Raises ValueError for an invalid configuration, OSError or StateDirUnusable."""
+    # The paths must be absolute, because updaters run in their own working directory.
+    settings_file, state_dir = (Path(argument).absolute() for argument in arguments[:2])
     check_state_format(state_dir)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     signal.signal(
         signal.SIGINT, signal.SIG_IGN
-    )  # The agent gets it too, and ends this process's input.
+    )  # The agent also receives SIGINT, and then closes this process's stdin.
     set_up_logs("info")
     with_agent = WITH_AGENT in arguments
     work_dir = state_dir if with_agent else Path(f"{state_dir.resolve()}-updates")
@@ -52,39 +52,39 @@ def main(arguments: Sequence[str]) -> None:
     directory.create()
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        declared = declared_in(settings_file)
-        take_over_counters(state_dir, work_dir)
-        take_over(directory, declared.components, work_dir)
-        pins_file = pins_file_of(settings_file)
+        service_settings = read_service_settings(settings_file)
+        migrate_verification_state(state_dir, work_dir)
+        migrate_updater_files(directory, service_settings.components, work_dir)
+        pins_file = pins_file_path(settings_file)
         components: dict[str, Component] = {}
-        for name, each in declared.components.items():
+        for name, settings in service_settings.components.items():
             components[name] = Component(
                 name,
-                each,
+                settings,
                 state_dir,
                 work_dir,
                 pins_file=pins_file,
                 members=components,
-                secrets_directory=declared.secrets_directory,
+                secrets_directory=service_settings.secrets_directory,
             )
-        applications = Applications(declared, state_dir, work_dir, pins_file)
+        applications = Applications(service_settings, state_dir, work_dir, pins_file)
         run(components, applications, with_agent=with_agent)
 
 
 def run(components: dict[str, Component], applications: Applications, *, with_agent: bool) -> None:
-    """Steps one component after the other, because two installations at a time may block each other."""
-    ended = False
-    while not ended:
+    """Reconciles components one at a time, because concurrent installations can block each other."""
+    agent_exited = False
+    while not agent_exited:
         applications.refresh(components)
         pause_s = min([POLL_S, *(component.step() for component in components.values())])
         if with_agent:
-            ended = _input_ends(pause_s)
+            agent_exited = _wait_for_stdin_eof(pause_s)
         else:
             time.sleep(pause_s)
 
 
-def _input_ends(timeout_s: float) -> bool:
-    """Waits for the end of standard input, and returns whether it has ended."""
+def _wait_for_stdin_eof(timeout_s: float) -> bool:
+    """Waits up to `timeout_s` for EOF on standard input, and returns whether it was reached."""
     ready, _, _ = select.select([sys.stdin], [], [], timeout_s)
     return bool(ready) and not os.read(sys.stdin.fileno(), 1024)
 

@@ -1,7 +1,8 @@
-"""Applications: the components that declarations add and remove, within what the owner allows (decision 153).
+"""Applications: components that the desired state adds and removes, within limits set by the node owner.
 
-The agent's files give only a name and a wish. The updater's variables come from the manifest of a release that has
-passed the pins. Adding and removing are updates like any other.
+The agent is untrusted, so its files provide only an application's name and target. The updater's environment comes from
+the manifest of a release that has passed signature verification. Adding and removing an application are ordinary
+updates.
 """
 
 from __future__ import annotations
@@ -14,35 +15,37 @@ from typing import Any
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
-from souverix.node.updates.calls import Calls
+from souverix.node.updates.calls import UpdaterRunner
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import (
     APPLICATION_FILE,
     COMPONENTS_DIRECTORY,
     WIPE_FILE,
-    Declared,
-    applications_in,
+    UpdaterServiceSettings,
+    list_applications,
 )
-from souverix.node.updates.installation import Installation, Setup, Setups, purge_all
-from souverix.node.updates.records import Measured, Record, Target, Update
-from souverix.node.updates.states import State
-from souverix.node.updates.updater import EXIT_REFUSED, MAX_REASON, CallResult
-from souverix.node.updates.verification import ReleaseRefused
+from souverix.node.updates.installation import Installation, ReleaseSetup, ReleaseSetups, purge_all
+from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
+from souverix.node.updates.states import UpdateState
+from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS, CallResult
+from souverix.node.updates.verification import ReleaseRejected
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS
 
 
-class ApplicationCalls(Calls):
-    """Calls the updater of an application, as the manifest of each release says."""
+class ApplicationRunner(UpdaterRunner):
+    """Runs an application's updater with the settings from each release's manifest."""
 
     def __init__(self, installation: Installation, *arguments: Any) -> None:
-        """The other arguments are those of `Calls`."""
+        """Passes the remaining arguments to the base class."""
         super().__init__(*arguments)
         self._installation = installation
         self._gate.is_application = True
         self._work.generations = installation.generations
 
-    def measure(self, expected: Target, target: Target, record: Record) -> Measured | None:
-        """Also tells whether the application is installed. If it is not, no updater is called."""
+    def measure(
+        self, expected: Target, target: Target, record: ComponentRecord
+    ) -> Measurement | None:
+        """Inspects the application and reports whether it is installed. Skips the updater if it is not."""
         try:
             current = self._installation.read().current
         except (OSError, ValueError) as error:
@@ -50,52 +53,57 @@ class ApplicationCalls(Calls):
             return None
         if current.updater in REMOVALS:
             self.problem = ""
-            return Measured(updater=current.updater)
+            return Measurement(updater=current.updater)
         self._settings = self._installation.settings(current)
         measured = super().measure(expected, target, record)
-        if measured is None and target.is_removal:  # What is broken can still be removed.
-            measured = Measured(health="failed", reason=self.problem)
+        if measured is None and target.is_removal:  # A broken application can still be removed.
+            measured = Measurement(health="failed", reason=self.problem)
         return measured and replace(measured, updater=current.updater)
 
     def change(self, verb: str, desired: Target, update: Update) -> CallResult:
-        """Raises ReleaseRefused if the manifest is not of this application."""
+        """Runs a verb. Raises `ReleaseRejected` if the release manifest is for another application."""
         if desired.is_removal and (desired.version or desired.config):
-            return CallResult(EXIT_REFUSED, "a removal has no version and no configuration")
+            return CallResult(EXIT_REJECTED, "a removal cannot specify a version or configuration")
         try:
             if desired.is_removal:
                 return self._remove(update.state, purges=desired.updater == PURGED)
             setup = self._setup_for(update, desired)
         except ValueError as error:
-            return CallResult(EXIT_REFUSED, str(error))
+            return CallResult(EXIT_REJECTED, str(error))
         if setup.updater in REMOVALS:
-            return CallResult(EXIT_REFUSED, "it is not installed: declare an updater and a version")
+            return CallResult(
+                EXIT_REJECTED, "the application is not installed; specify an updater and a version"
+            )
         if desired.updater not in ("", setup.updater):
-            return CallResult(EXIT_REFUSED, f"it is installed by {setup.updater}: remove it first")
+            return CallResult(
+                EXIT_REJECTED,
+                f"the application was installed with updater {setup.updater}; remove it first",
+            )
         self._settings = self._installation.settings(setup)
         result = super().change(verb, desired, update)
-        if update.state is State.STAGING and desired.version and not result.exit_code:
+        if update.state is UpdateState.STAGING and desired.version and not result.exit_code:
             self._installation.write(replace(self._installation.read(), staged=setup))
         return result
 
-    def restart_with_secrets(self, record: Record) -> bool:
+    def restart_with_secrets(self, record: ComponentRecord) -> bool:
         """Calls the updater of the installed release, if there is one."""
         return self._use_installed_release() and super().restart_with_secrets(record)
 
     def why_not_now(self, version: str) -> str:
-        """Asks the hook of the installed release, not that of a staged one."""
+        """Runs the before-change hook of the installed release, not of the staged one."""
         return super().why_not_now(version) if self._use_installed_release() else ""
 
     def _use_installed_release(self) -> bool:
         """Switches to the settings of the installed release. Returns False if there is none."""
-        with contextlib.suppress(ValueError):  # The next inspection reports it.
+        with contextlib.suppress(ValueError):  # The next inspection reports the error.
             current = self._installation.read().current
             if current.updater not in REMOVALS:
                 self._settings = self._installation.settings(current)
                 return True
         return False
 
-    def _remove(self, state: State, *, purges: bool) -> CallResult:
-        if state in (State.STAGING, State.COMMITTING):
+    def _remove(self, state: UpdateState, *, purges: bool) -> CallResult:
+        if state in (UpdateState.STAGING, UpdateState.COMMITTING):
             return CallResult(0, "")
         try:
             result = self._installation.remove(self._work.updater_directory(), purges=purges)
@@ -106,41 +114,51 @@ class ApplicationCalls(Calls):
             self._work.erase_secrets()
         return replace(result, output=self._secrets.masked(result.output))
 
-    def _setup_for(self, update: Update, desired: Target) -> Setup:
-        """Returns the setup for an update's verb, and notes which one is in force from now on. Raises ValueError."""
+    def _setup_for(self, update: Update, desired: Target) -> ReleaseSetup:
+        """Returns the release setup for an update's next verb, and records the active setup. Raises ValueError."""
         setups = self._installation.read()
         state, current, staged = update.state, setups.current, setups.staged
-        if state is State.STAGING and desired.version:
+        if state is UpdateState.STAGING and desired.version:
             setup = self._setup_in(desired, desired.updater or current.updater)
             is_new = current.updater == PURGED
-            self._installation.write(Setups() if is_new else replace(setups, staged=None))
+            self._installation.write(ReleaseSetups() if is_new else replace(setups, staged=None))
             return setup
         if not desired.version or (desired.version == current.version and not update.reinstalls):
-            return current  # Another setup of this version is that of another content.
-        if state is State.APPLYING and staged and staged.version == desired.version:
-            others = (each for each in setups.earlier if each.version != current.version)
-            self._installation.write(Setups(current=staged, earlier=(current, *others)[:2]))
+            return current  # Any other setup for this version belongs to different content.
+        if state is UpdateState.APPLYING and staged and staged.version == desired.version:
+            other_setups = (
+                earlier for earlier in setups.earlier if earlier.version != current.version
+            )
+            self._installation.write(
+                ReleaseSetups(current=staged, earlier=(current, *other_setups)[:2])
+            )
             return staged
-        if state is State.ROLLING_BACK and current.updater not in REMOVALS:
-            for at, each in enumerate(setups.earlier):
-                if each.version == desired.version:
-                    self._installation.write(Setups(current=each, earlier=setups.earlier[at + 1 :]))
-                    return each
+        if state is UpdateState.ROLLING_BACK and current.updater not in REMOVALS:
+            for index, earlier_setup in enumerate(setups.earlier):
+                if earlier_setup.version == desired.version:
+                    self._installation.write(
+                        ReleaseSetups(current=earlier_setup, earlier=setups.earlier[index + 1 :])
+                    )
+                    return earlier_setup
         return current
 
-    def _setup_in(self, desired: Target, updater: str) -> Setup:
-        """Reads the manifest of a release that the gate has admitted. Raises ValueError and ReleaseRefused."""
+    def _setup_in(self, desired: Target, updater: str) -> ReleaseSetup:
+        """Reads the setup from the manifest of an admitted release. Raises ValueError or `ReleaseRejected`."""
         if not desired.payload or desired.image_id:
-            raise ValueError(f"version {desired.version} needs an artifact with a tar archive")
-        # Imported here, because a node without applications would keep it in its memory.
+            raise ValueError(
+                f"version {desired.version} requires an artifact that is a tar archive"
+            )
+        # Imported lazily to save memory on nodes without applications.
         from souverix.manifest.archive import read_archive
 
         with self._work.payload_file(desired).open("rb") as archive:
             manifest = release.manifest if (release := read_archive(archive)) else None
         if manifest is None or (manifest.component, manifest.updater) != (self._name, updater):
-            needed = f'component = "{self._name}" and updater = "{updater}"'
-            raise ReleaseRefused(f"the release needs a souverix.toml with {needed}"[:MAX_REASON])
-        setup = Setup(
+            required_fields = f'component = "{self._name}" and updater = "{updater}"'
+            raise ReleaseRejected(
+                f"the release needs a souverix.toml with {required_fields}"[:MAX_REASON_CHARS]
+            )
+        setup = ReleaseSetup(
             version=desired.version,
             updater=updater,
             environment=manifest.environment,
@@ -152,23 +170,29 @@ class ApplicationCalls(Calls):
 
 
 class Applications:
-    """Keeps the applications among the components of the updating process."""
+    """Keeps the updater service's component list in sync with the installed and requested applications."""
 
     def __init__(
-        self, declared: Declared, state_dir: Path, work_dir: Path, pins_file: Path
+        self,
+        service_settings: UpdaterServiceSettings,
+        state_dir: Path,
+        work_dir: Path,
+        pins_file: Path,
     ) -> None:
-        self._declared, self._state_dir = declared, state_dir
+        self._declared, self._state_dir = service_settings, state_dir
         self._component = partial(
             Component,
             state_dir=state_dir,
             work_dir=work_dir,
             pins_file=pins_file,
-            secrets_directory=declared.secrets_directory,
+            secrets_directory=service_settings.secrets_directory,
         )
         self._problem = ""
 
     def refresh(self, components: dict[str, Component]) -> None:
-        """Adds those that are installed or asked for, and drops the others. Purges all if the node is wiped."""
+        """Adds installed or requested applications and drops the rest. Purges all of them if the node is
+        being wiped.
+        """
         if not self._declared.applications.updaters:
             return
         try:
@@ -183,21 +207,22 @@ class Applications:
             self._problem = str(error)
 
     def _refresh(self, components: dict[str, Component]) -> None:
-        own, asked = self._declared.components, applications_in(self._state_dir)
-        found = dict.fromkeys((*self._declared.applications.added(), *asked))
-        names = [name for name in found if name not in own][:MAX_APPLICATIONS]
-        for name in components.keys() - {*own, *names}:
-            components.pop(name).step()  # It erases its work directory.
+        configured, requested = self._declared.components, list_applications(self._state_dir)
+        candidates = dict.fromkeys((*self._declared.applications.added(), *requested))
+        names = [name for name in candidates if name not in configured][:MAX_APPLICATIONS]
+        for name in components.keys() - {*configured, *names}:
+            components.pop(name).step()  # The final step erases the work directory.
         for name in names:
-            if name not in asked:  # The agent has lost its files, and must report it again.
-                shared = AgentFiles(self._state_dir, COMPONENTS_DIRECTORY, name)
-                shared.create()
-                shared.write(APPLICATION_FILE, b"")
+            # The agent lost its state; make it report the application again.
+            if name not in requested:
+                agent_files = AgentFiles(self._state_dir, COMPONENTS_DIRECTORY, name)
+                agent_files.create()
+                agent_files.write(APPLICATION_FILE, b"")
             if name not in components:
                 installation = Installation(name, self._declared)
                 components[name] = self._component(
                     name,
-                    installation.settings(Setup()),
+                    installation.settings(ReleaseSetup()),
                     members=components,
-                    calls=partial(ApplicationCalls, installation),
+                    calls=partial(ApplicationRunner, installation),
                 )

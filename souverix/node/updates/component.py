@@ -1,7 +1,15 @@
-"""Brings one component to its target, step by step.
+"""The state machine that reconciles one component with its target.
 
-Each step is written down before it begins. After a crash or a power cut, the step is repeated. What an updater measures
-decides whether an update succeeded, never an exit code.
+Invariants:
+
+- Each state is written to disk before its work starts, so a crash or power loss only repeats that work.
+- An update succeeds only if an inspection confirms it. A zero exit code is never enough.
+
+Example: an update from 1.0 to 2.0 runs `stage`, records APPLYING, and loses power during `apply`. After the reboot,
+`apply` runs again. If inspections then show 2.0 as healthy for `healthy_s`, the update runs `commit`. If 2.0 is still
+unhealthy after `start_timeout_s`, the update runs `rollback` and verifies 1.0 in the same way.
+
+`states` lists all transitions. The design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -15,65 +23,72 @@ from typing import TypeVar
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
-from souverix.node.updates.calls import Calls
+from souverix.node.updates.calls import UpdaterRunner
 from souverix.node.updates.comparison import (
-    after_outcome,
-    difference,
-    is_needed,
-    is_undone_often,
+    advance_update,
+    describe_difference,
+    find_downgrade_blocker,
+    find_rollback_blocker,
+    is_reverted_repeatedly,
+    is_update_needed,
     new_update,
-    why_forbidden,
-    why_irreversible_reason,
 )
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
-from souverix.node.updates.group import Group, Member
+from souverix.node.updates.group import GroupMember, UpdateGroup
 from souverix.node.updates.records import (
     RECORD_FILE,
     RUNNING_FILE,
     TARGET_FILE,
-    Measured,
-    Record,
-    Refusal,
+    ComponentRecord,
+    Measurement,
+    ReleaseRejection,
     Target,
     Update,
+    add_to_history,
     encode_record,
     parse_record,
-    with_finished,
 )
-from souverix.node.updates.soak import Watch, is_replaced_by, standing_for, with_way_back_of
-from souverix.node.updates.states import FINAL, VERBS, Outcome, State
-from souverix.node.updates.updater import EXIT_REFUSED, EXIT_TEMPFAIL, CallResult, kill_orphans
-from souverix.node.updates.verification import ReleaseGate, ReleaseRefused, VerifyLater
+from souverix.node.updates.soak import (
+    SoakMonitor,
+    attach_soak_to_target,
+    inherit_rollback_target,
+    is_replaced_by,
+)
+from souverix.node.updates.states import FINAL_STATES, VERBS, StateOutcome, UpdateState
+from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, kill_orphans
+from souverix.node.updates.verification import ReleaseGate, ReleaseRejected, VerificationUnavailable
 from souverix.node.updates.work_directory import PayloadUnusable, WorkDirectory
 from souverix.trust.errors import SecretUnreadable
 
-CHECK_PAUSE_S = 1.0
-"""Pause between two inspections while a component comes up."""
+CHECK_INTERVAL_S = 1.0
+"""Interval between inspections while a component starts."""
 
-TEMPFAIL_PAUSE_S = 30.0
-"""Pause before a verb is called again whose updater said "not now"."""
+TEMPFAIL_RETRY_S = 30.0
+"""Delay before retrying a verb that reported a temporary failure."""
 
-DISK_PAUSE_S = 5.0
-"""Pause after the disk refused."""
+DISK_RETRY_S = 5.0
+"""Delay before retrying after a disk error."""
 
 MAX_TEMPFAIL_S = 86_400.0
-"""How long an updater or an application may say "not now", or a group be incomplete, before the update has failed."""
+"""How long an updater, a hook or an incomplete group can postpone an update before the update fails."""
 
 SHORT_TEMPFAIL_S = 600.0
-"""The same for an update that a command asked for, because the node's other commands wait for its end, and for an
-updater that is killed again and again."""
+"""The shorter limit for an update requested by a command, which blocks the node's other commands, and for an updater
+that keeps getting killed.
+"""
 
 MAX_INTERRUPTIONS = 5
-"""How often the work of a state is begun again after this process was ended in the middle of it. Otherwise, an updater
-that restarts this process would do so for ever."""
+"""Maximum number of times a verb is retried after this process was terminated while running it. Without a limit, an
+updater that restarts this process would loop forever.
+"""
 
 T = TypeVar("T")
 
 
 class Component:
-    """One component. Its target and its record are below `state_dir`, the files for its updater below `work_dir`.
+    """Reconciles one component. Its target and record are in `state_dir`, and its updater's files in `work_dir`.
 
-    The agent can change what is in `state_dir`, so all of it is only input. Both may be the same directory.
+    The agent can write to `state_dir`, so its contents are untrusted. The two directories may be the same.
     """
 
     def __init__(
@@ -85,11 +100,11 @@ class Component:
         wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000,
         monotonic_s: Callable[[], float] = lambda: time.monotonic(),
         pins_file: Path | None = None,
-        members: Mapping[str, Member] = MappingProxyType({}),
-        calls: Callable[..., Calls] = Calls,
+        members: Mapping[str, GroupMember] = MappingProxyType({}),
+        calls: Callable[..., UpdaterRunner] = UpdaterRunner,
         secrets_directory: str = "",
     ) -> None:
-        """`members` are the node's components, by name. Raises OSError."""
+        """Loads the component's record. `members` contains all of the node's components by name. Raises OSError."""
         self.name = name
         self._settings, self._members = settings, members
         self._shared = AgentFiles(state_dir, COMPONENTS_DIRECTORY, name)
@@ -100,7 +115,7 @@ class Component:
             self._work.erase()
             self._shared.create()
         self._log = EventLog(component=name)
-        self.record = self._read(Record) or Record()
+        self.record = self._read(ComponentRecord) or ComponentRecord()
         self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self.record.verification)
         self._record_version = self._shared.version_of(RECORD_FILE)
         self._calls = calls(name, settings, self._shared, self._work, self._gate, monotonic_s)
@@ -108,13 +123,13 @@ class Component:
         self._target: Target | None = None
         self._target_version: tuple[int, int] | None = None
         self._next_s = 0.0
-        self._watch = Watch(settings, monotonic_s())
-        #: When an update that waits for its group inspects the component again.
+        self._watch = SoakMonitor(settings, monotonic_s())
+        #: When the next inspection is due while a staged update waits.
         self._inspect_s = 0.0
-        #: The last target with whose content the updater was to compare what is installed, and how it was verified.
+        #: The target key and verification inputs of the last adoption attempt.
         self._adopted = ("", "")
-        #: For the present state: when it began, whether its verb is done, and since when the component is as
-        #: it should be.
+        #: Progress in the current state: its start time, whether its verb has finished, and since when the component
+        #: has been healthy and on target.
         self._start_s = monotonic_s()
         self.is_verb_done = False
         self._good_since_s: float | None = None
@@ -123,59 +138,59 @@ class Component:
             self._clean_up()
 
     def _clean_up(self) -> None:
-        """Ends what is left of a call that was interrupted, and counts it."""
+        """Kills the leftover processes of an interrupted verb, and counts the interruption."""
         kill_orphans(self._shared.read(RUNNING_FILE).decode(errors="replace"))
         update = self.record.update
         if update is not None:
-            counted = replace(update, interruptions=update.interruptions + 1)
-            self._write(replace(self.record, update=counted))
+            interrupted_update = replace(update, interruptions=update.interruptions + 1)
+            self._write(replace(self.record, update=interrupted_update))
         self._shared.remove(RUNNING_FILE)
 
     def step(self) -> float:
-        """Does what is due: at most one verb, and some inspections. Returns the seconds until more is due.
+        """Runs at most one verb and any inspections that are due. Returns the seconds until the next step is due.
 
-        If the disk refuses, the step is repeated after a pause.
+        After a disk error, the step is retried with a delay.
         """
         try:
             if not self._shared.exists():  # The node was wiped.
                 self._work.erase()
-                return DISK_PAUSE_S
+                return DISK_RETRY_S
             changed = self._reload_target() | self._gate.refresh()
             if not self._has_secrets():
-                return CHECK_PAUSE_S
+                return CHECK_INTERVAL_S
             if self._monotonic_s() >= self._next_s or (changed and not self._is_changing):
                 self._next_s = self._monotonic_s() + self._act(self.record.update)
             if self._watched is not None:
                 self._soak(self._watched)
         except (OSError, SecretUnreadable) as error:
             self._log.error("disk_write_failed", cause=error)
-            self._next_s = self._watch.next_s = self._monotonic_s() + DISK_PAUSE_S
+            self._next_s = self._watch.next_s = self._monotonic_s() + DISK_RETRY_S
         next_s = self._next_s if self._watched is None else min(self._next_s, self._watch.next_s)
         return max(0.0, next_s - self._monotonic_s())
 
     @property
     def is_well(self) -> bool:
-        """Whether the last inspection of its soak was good."""
+        """Whether the last soak inspection passed."""
         return self._watch.is_well
 
     def why_not_now(self) -> str:
-        """Asks the application whether it may be changed. Returns why not; empty if it may. Raises OSError."""
+        """Runs the before-change hook. Returns its reason for postponing, or an empty string. Raises OSError."""
         update = self.record.update
         return self._calls.why_not_now(update.target.version if update else "")
 
     def _has_secrets(self) -> bool:
-        """Brings the files with secrets back after a boot. The time until then counts against no update."""
-        calls, record = self._calls, self.record
-        if why := calls.open_secrets(self._target or Target(), record):
-            waiting = replace(record.measured or Measured(), health="degraded", reason=why)
-            self._write(replace(record, measured=waiting))
-        if why or (calls.is_restart_due and calls.restart_with_secrets(record)):
+        """Restores secret files after a reboot, and returns whether they are available. Waiting resets the timeouts."""
+        runner, record = self._calls, self.record
+        if error := runner.open_secrets(self._target or Target(), record):
+            degraded = replace(record.measured or Measurement(), health="degraded", reason=error)
+            self._write(replace(record, measured=degraded))
+        if error or (runner.is_restart_due and runner.restart_with_secrets(record)):
             self._start_s = self._next_s = self._monotonic_s()
-            self._watch, self.is_verb_done = Watch(self._settings, self._start_s), False
-        return not why
+            self._watch, self.is_verb_done = SoakMonitor(self._settings, self._start_s), False
+        return not error
 
     def _reload_target(self) -> bool:
-        """Reads the target again if its file was replaced. Returns whether it was."""
+        """Reloads the target if its file has changed. Returns whether it was reloaded."""
         version = self._shared.version_of(TARGET_FILE)
         if version in (None, self._target_version):
             return False
@@ -183,91 +198,97 @@ class Component:
         return True
 
     def _act(self, update: Update | None) -> float:
-        """Goes on with the update, or inspects the component. Returns the pause until the next act."""
+        """Advances the update, or inspects the component if there is none. Returns the seconds until the next call."""
         if update is None:
             return self._compare(self._target or Target())
-        group = Group(self.name, update, self._members)
-        if update.state is State.STAGING:
+        group = UpdateGroup(self.name, update, self._members)
+        if update.state is UpdateState.STAGING:
             return self._stage(update, group)
-        if update.state is State.VERIFYING and (given_up := group.given_up()):
-            return self._end_state(given_up, Outcome.FAILED)
-        if update.state is State.ROLLING_BACK and not self.is_verb_done:
-            if why := why_irreversible_reason(update):
-                annotated = replace(update, reason=f"{update.reason}; {why}")
-                return self._end_state(annotated, Outcome.FAILED)
+        if update.state is UpdateState.VERIFYING and (failed_update := group.given_up()):
+            return self._end_state(failed_update, StateOutcome.FAILED)
+        if update.state is UpdateState.ROLLING_BACK and not self.is_verb_done:
+            if blocker := find_rollback_blocker(update):
+                annotated = replace(update, reason=f"{update.reason}; {blocker}")
+                return self._end_state(annotated, StateOutcome.FAILED)
             if not group.may_go_back:
                 self._start_s = self._monotonic_s()
-                return CHECK_PAUSE_S
-        if update.state is State.COMMITTING and self.record.soaking is not None:
-            # `commit` would give up the way back of the update that soaks.
-            return self._end_state(replace(update, reason=""), Outcome.DONE)
+                return CHECK_INTERVAL_S
+        if update.state is UpdateState.COMMITTING and self.record.soaking is not None:
+            # `commit` would discard the rollback target of the soaking update.
+            return self._end_state(replace(update, reason=""), StateOutcome.DONE)
         if not self.is_verb_done and update.state in VERBS:
             return self._call_verb(update, VERBS[update.state])
         return self._check(update)
 
-    # Beginning.
+    # Starting an update.
 
     def _compare(self, target: Target) -> float:
-        """Inspects the component, and begins an update if it needs one."""
+        """Inspects the component and starts an update if needed."""
         measured = self._adopt(target, self._measure(target))
-        if self.record.soaking is None:  # It would give up the way back.
+        if self.record.soaking is None:  # During a soak, this would discard the rollback target.
             self._gate.recognise(target, measured)
         record = replace(self.record, measured=measured, compared_with=target.key)
         if target.attempt and measured is not None:
             record = replace(record, compared_attempt=target.attempt)
-        if not is_needed(target, record, self._gate.inputs_of(target), self._wall_us()):
-            self._write(replace(record, soaking=standing_for(record.soaking, target, measured)))
+        if not is_update_needed(target, record, self._gate.inputs_of(target), self._wall_us()):
+            self._write(
+                replace(record, soaking=attach_soak_to_target(record.soaking, target, measured))
+            )
             return self._settings.inspect_interval_s
-        # One write: the agent must not see a comparison without the update that follows from it.
+        # Use a single write, so that the agent never sees the comparison without the resulting update.
         self._enter(new_update(target, record, self._wall_us()), record)
         return 0.0
 
-    def _stage(self, update: Update, group: Group) -> float:
-        """Prepares an update, and lets it change the component once its group and its application are ready."""
+    def _stage(self, update: Update, group: UpdateGroup) -> float:
+        """Stages an update, and moves on to APPLYING once its group and the before-change hooks allow it."""
         target = self._target or update.target
         is_replaced = target.key != update.target.key or target.attempt not in (
             "",
             update.target.attempt,
         )
-        if given_up := group.given_up():
-            return self._end_state(given_up, Outcome.FAILED)
+        if failed_update := group.given_up():
+            return self._end_state(failed_update, StateOutcome.FAILED)
         if is_replaced and not group.has_begun:
             self._write(_without_staging(self.record))
             self._work.remove_copies()
             self._log.info("update_replaced", version=update.target.version)
             return 0.0
-        if not is_replaced and (why := why_forbidden(target, self.record)):
-            refused = replace(update, reason=why, refused_with=self._gate.inputs_of(target))
-            return self._end_state(refused, Outcome.FAILED)
-        if is_undone_often(update.target, self.record, self._wall_us()):
-            return self._end_state(update, Outcome.UNDONE)
-        # A restart has nothing to prepare, and `stage` may forget the way back of the update that soaks.
+        if not is_replaced and (reason := find_downgrade_blocker(target, self.record)):
+            rejected_update = replace(
+                update, reason=reason, refused_with=self._gate.inputs_of(target)
+            )
+            return self._end_state(rejected_update, StateOutcome.FAILED)
+        if is_reverted_repeatedly(update.target, self.record, self._wall_us()):
+            return self._end_state(update, StateOutcome.UNDONE)
+        # A restart has nothing to stage, and `stage` could discard the rollback target of the soaking update.
         if not (self.is_verb_done or (update.target.is_restart and self.record.soaking)):
             return self._call_verb(update, VERBS[update.state])
-        if awaited := group.awaited_to_change(open_attempt=target.attempt):
-            if group.is_at_work(awaited):  # Its own limits apply, and they can be longer.
+        if awaited_member := group.awaited_to_change(open_attempt=target.attempt):
+            if group.is_at_work(
+                awaited_member
+            ):  # That member has its own, possibly longer, timeouts.
                 self._start_s = self._monotonic_s()
-            return self._hold(update, f"it waits for {awaited}", CHECK_PAUSE_S)
-        if not group.has_begun and (why := self.why_not_now() or group.why_not_now()):
-            return self._hold(update, why, TEMPFAIL_PAUSE_S)
-        # The controller learns from the times of an update how long the next one will take.
+            return self._hold(update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S)
+        if not group.has_begun and (reason := self.why_not_now() or group.why_not_now()):
+            return self._hold(update, reason, TEMPFAIL_RETRY_S)
+        # Exclude waiting time, because the controller uses update durations to estimate future updates.
         start_us = self._wall_us() if update.reason else update.start_us
-        return self._end_state(replace(update, reason="", start_us=start_us), Outcome.DONE)
+        return self._end_state(replace(update, reason="", start_us=start_us), StateOutcome.DONE)
 
     def _hold(self, update: Update, reason: str, pause_s: float) -> float:
-        """Keeps a staged update waiting, for a limited time."""
+        """Postpones a staged update, and fails it once it has waited too long."""
         now_s = self._monotonic_s()
         if now_s - self._start_s > (SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S):
             return self._end_state(
-                replace(update, reason=f"{reason}; that took too long"), Outcome.FAILED
+                replace(update, reason=f"{reason}; timed out"), StateOutcome.FAILED
             )
         if reason != update.reason or now_s >= self._inspect_s:
             self._inspect_s = now_s + self._settings.inspect_interval_s
             self._wait(update, update.target, reason)
         return pause_s
 
-    def _adopt(self, target: Target, measured: Measured | None) -> Measured | None:
-        """Has the updater compare what it did not install with the target's content, once. Nothing restarts."""
+    def _adopt(self, target: Target, measured: Measurement | None) -> Measurement | None:
+        """Checks once per target whether pre-installed software matches the target's payload, without restarting it."""
         attempt = (target.key, self._gate.inputs_of(target))
         if measured is None or not measured.is_adoptable or self._adopted == attempt:
             return measured
@@ -279,20 +300,20 @@ class Component:
         self._calls.adopt(target)
         return self._measure(target)
 
-    # Doing.
+    # Running verbs.
 
     def _call_verb(self, update: Update, verb: str) -> float:
-        """Calls the verb of the present state, and ends the state if that decides it."""
+        """Runs the current state's verb, and leaves the state if the result is conclusive."""
         if update.interruptions > MAX_INTERRUPTIONS:
-            times = f"{verb} was interrupted {update.interruptions} times"
-            why = f"{times}; does it restart the process that updates?"
-            reason = "; ".join(filter(None, (update.reason, why)))
-            return self._end_state(replace(update, reason=reason), Outcome.FAILED)
-        desired = update.previous if update.state is State.ROLLING_BACK else update.target
-        if update.target.is_restart and update.state is State.APPLYING:
+            summary = f"{verb} was interrupted {update.interruptions} times"
+            message = f"{summary}; check whether it restarts the updater service"
+            reason = "; ".join(filter(None, (update.reason, message)))
+            return self._end_state(replace(update, reason=reason), StateOutcome.FAILED)
+        desired = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
+        if update.target.is_restart and update.state is UpdateState.APPLYING:
             desired = replace(desired, version="", payload="", release=None, config="")
         is_installed = update.previous.version == desired.version and not update.reinstalls
-        if update.state is State.STAGING and is_installed:
+        if update.state is UpdateState.STAGING and is_installed:
             desired = replace(desired, version="", payload="", release=None)
         try:
             desired = self._gate.admit(
@@ -301,47 +322,48 @@ class Component:
                 lambda: self._measure(update.target),
                 is_soaking=self.record.soaking is not None,
             )
-            unusable = self._calls.provide_payload(update.state, desired)
-            result = unusable or self._calls.change(verb, desired, update)
-        except ReleaseRefused as refusal:
-            return self._refuse(update, str(refusal))
-        except VerifyLater as error:
+            payload_failure = self._calls.provide_payload(update.state, desired)
+            result = payload_failure or self._calls.change(verb, desired, update)
+        except ReleaseRejected as rejection:
+            return self._refuse(update, str(rejection))
+        except VerificationUnavailable as error:
             result = CallResult(EXIT_TEMPFAIL, str(error))
-        except PayloadUnusable as damage:
+        except PayloadUnusable as payload_error:
             if not desired.command:
-                # The agent fetches it again, as soon as a controller answers.
+                # The agent downloads the payload again as soon as a controller is reachable.
                 self._work.discard_fetched(desired)
-                return self._wait(update, desired, str(damage))
-            result = CallResult(EXIT_REFUSED, str(damage))
-        if update.state is State.STAGING:
+                return self._wait(update, desired, str(payload_error))
+            result = CallResult(EXIT_REJECTED, str(payload_error))
+        if update.state is UpdateState.STAGING:
             update = replace(update, label_names=self._calls.label_names)
-        # Whoever killed the updater, such as a kernel without memory, has nothing against the version.
+        # An updater that was killed by a signal, for example by the OOM killer, does not indicate a bad version.
         is_retryable = result.exit_code == EXIT_TEMPFAIL or result.exit_code < 0
         may_wait_long = result.exit_code == EXIT_TEMPFAIL and not desired.command
-        max_later_s = MAX_TEMPFAIL_S if may_wait_long else SHORT_TEMPFAIL_S
-        if is_retryable and self._monotonic_s() - self._start_s <= max_later_s:
+        retry_timeout_s = MAX_TEMPFAIL_S if may_wait_long else SHORT_TEMPFAIL_S
+        if is_retryable and self._monotonic_s() - self._start_s <= retry_timeout_s:
             return self._wait(update, desired, result.reason)
         failed = result.exit_code != 0
         reason = f"{verb}: {result.reason}" if failed else ""
-        if update.state is State.STAGING and not failed:
+        if update.state is UpdateState.STAGING and not failed:
             if desired.version:
                 self._gate.note_staged()
             self.is_verb_done = True
             self._write(replace(self.record, update=replace(update, reason="")))
             return 0.0
-        if update.state in (State.STAGING, State.COMMITTING):
-            outcome = Outcome.FAILED if failed else Outcome.DONE
+        if update.state in (UpdateState.STAGING, UpdateState.COMMITTING):
+            outcome = StateOutcome.FAILED if failed else StateOutcome.DONE
             return self._end_state(replace(update, reason=reason), outcome)
-        # The verb changed the component, whatever its exit code says. A measurement decides.
+        # The verb may have changed the component regardless of its exit code, so an inspection decides the outcome.
         self.is_verb_done = True
-        if update.state is State.APPLYING:
+        if update.state is UpdateState.APPLYING:
             measured = self._measure(update.target)
             is_applied = measured is not None and measured.fits(update.target)
-            # A component that has not restarted looks the same. So do the files, which this process has written.
+            # An inspection can override a failed exit code only if the change is observable. A restart is not, and
+            # rendered files prove nothing because this process wrote them.
             changes_config = update.target.config not in ("", update.previous.config)
             is_visible = (update.changes_release or changes_config) and not update.target.is_restart
             is_proven = is_applied and is_visible
-            outcome = Outcome.FAILED if failed and not is_proven else Outcome.DONE
+            outcome = StateOutcome.FAILED if failed and not is_proven else StateOutcome.DONE
             self._end_state(replace(update, reason=reason), outcome)
         elif failed:
             annotated = replace(update, reason=f"{update.reason}; {reason}")
@@ -349,85 +371,91 @@ class Component:
         return 0.0
 
     def _refuse(self, update: Update, reason: str) -> float:
-        """Ends an update whose release the node does not accept. Nothing was changed."""
+        """Fails an update whose release did not pass verification. The component is unchanged."""
         target = update.target
-        self._gate.refusal = Refusal(
+        self._gate.refusal = ReleaseRejection(
             version=target.version, payload=target.payload, reason=reason, time_us=self._wall_us()
         )
-        refused = replace(
+        rejected_update = replace(
             update,
-            reason=f"the node refuses it: {reason}",
+            reason=f"release rejected by the node: {reason}",
             refused_with=self._gate.inputs_of(target),
         )
-        return self._end_state(refused, Outcome.FAILED)
+        return self._end_state(rejected_update, StateOutcome.FAILED)
 
     def _wait(self, update: Update, desired: Target, reason: str) -> float:
-        """Notes why a verb is called later. Meanwhile, the component is inspected."""
+        """Records why a verb is postponed and inspects the component. Returns the retry delay in seconds."""
         waiting = replace(update, reason=reason)
         self._write(replace(self.record, measured=self._measure(desired), update=waiting))
-        return TEMPFAIL_PAUSE_S
+        return TEMPFAIL_RETRY_S
 
     def _check(self, update: Update) -> float:
-        """Inspects the component after a change, and ends the state once it is decided."""
-        desired = update.previous if update.state is State.ROLLING_BACK else update.target
+        """Inspects the component after a change, and leaves the state once it is stable or has timed out."""
+        desired = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
         measured, now_s = self._measure(desired), self._monotonic_s()
         self._write(replace(self.record, measured=measured))
-        problem = self._calls.problem if measured is None else difference(measured, update)
+        problem = self._calls.problem if measured is None else describe_difference(measured, update)
         if measured is not None and not problem:
             self._good_since_s = now_s if self._good_since_s is None else self._good_since_s
             if now_s - self._good_since_s >= self._settings.healthy_s:
-                soaks = update.state is State.VERIFYING and (
+                needs_soak = update.state is UpdateState.VERIFYING and (
                     update.target.soak_s or update.target.group
                 )
-                return self._end_state(update, Outcome.DONE_SO_FAR if soaks else Outcome.DONE)
-            return CHECK_PAUSE_S
+                return self._end_state(
+                    update, StateOutcome.DONE_SO_FAR if needs_soak else StateOutcome.DONE
+                )
+            return CHECK_INTERVAL_S
         self._good_since_s = None
         if now_s - self._start_s > self._settings.start_timeout_s:
             reason = "; ".join(filter(None, (update.reason, problem)))
-            return self._end_state(replace(update, reason=reason), Outcome.FAILED)
-        return CHECK_PAUSE_S
+            return self._end_state(replace(update, reason=reason), StateOutcome.FAILED)
+        return CHECK_INTERVAL_S
 
-    def _measure(self, expected: Target) -> Measured | None:
+    def _measure(self, expected: Target) -> Measurement | None:
         return self._calls.measure(expected, self._target or Target(), self.record)
 
     # Soaking.
 
     @property
     def _is_changing(self) -> bool:
-        return self.record.update is not None and self.record.update.state is not State.STAGING
+        return (
+            self.record.update is not None and self.record.update.state is not UpdateState.STAGING
+        )
 
     @property
     def _watched(self) -> Update | None:
-        """The update that soaks, unless a later one is changing the component."""
+        """The soaking update, or None while a later update is changing the component."""
         return None if self._is_changing else self.record.soaking
 
     def _soak(self, update: Update) -> None:
-        """Inspects the component if that is due, and ends the soak once it is decided."""
-        group = Group(self.name, update, self._members)
-        if given_up := group.given_up():
-            self._end_state(given_up, Outcome.FAILED)
+        """Runs the soak inspection if it is due, and ends the soak once it has passed or failed."""
+        group = UpdateGroup(self.name, update, self._members)
+        if failed_update := group.given_up():
+            self._end_state(failed_update, StateOutcome.FAILED)
         elif group.is_committed:
-            self._end_state(update, Outcome.DONE)
+            self._end_state(update, StateOutcome.DONE)
         elif group.is_coming_up:
-            # It may need the one that restarts. The soak time of a group begins when all are up.
-            self._watch = Watch(self._settings, self._monotonic_s() + CHECK_PAUSE_S)
+            # This component may depend on the member that is restarting, so the soak starts when all members are up.
+            self._watch = SoakMonitor(self._settings, self._monotonic_s() + CHECK_INTERVAL_S)
         elif self._monotonic_s() >= self._watch.next_s:
             measured, now_s = self._measure(update.target), self._monotonic_s()
-            problem = self._calls.problem if measured is None else difference(measured, update)
+            problem = (
+                self._calls.problem if measured is None else describe_difference(measured, update)
+            )
             if problem:
                 self._watch.note_problem(now_s)
             else:
                 update = self._watch.note_well(update, now_s)
             self._write(replace(self.record, measured=measured, soaking=update))
             if self._watch.has_failed:
-                self._end_state(replace(update, reason=problem), Outcome.FAILED)
+                self._end_state(replace(update, reason=problem), StateOutcome.FAILED)
             elif not problem and update.soaked_s >= update.target.soak_s and group.has_soaked:
-                self._end_state(update, Outcome.DONE)
+                self._end_state(update, StateOutcome.DONE)
 
-    # Writing down.
+    # Persistence.
 
     def _read(self, kind: type[T]) -> T | None:
-        """Reads the target or the record. A damaged file is moved away: what it said is measured or sent again."""
+        """Reads the target or record. A corrupt file is set aside, and its content is measured or sent again."""
         name = TARGET_FILE if kind is Target else RECORD_FILE
         try:
             return parse_record(self._shared.read(name), kind, self._shared.path / name)
@@ -438,52 +466,54 @@ class Component:
             self._log.error("file_damaged", cause=error)
             return None
 
-    def _end_state(self, update: Update, outcome: Outcome) -> float:
-        """Goes to the next state. Returns the pause until its work is due: none."""
+    def _end_state(self, update: Update, outcome: StateOutcome) -> float:
+        """Transitions to the next state. Returns 0, because that state's work is due immediately."""
         record, now_us = self.record, self._wall_us()
-        if update.state is State.SOAKING:
+        if update.state is UpdateState.SOAKING:
             record = replace(_without_staging(record), soaking=None)
-        update = after_outcome(update, outcome, now_us)
+        update = advance_update(update, outcome, now_us)
         soaking = record.soaking
         if soaking is not None and is_replaced_by(soaking, update, record.measured):
-            history = with_finished(record.history, after_outcome(soaking, Outcome.UNDONE, now_us))
+            history = add_to_history(
+                record.history, advance_update(soaking, StateOutcome.UNDONE, now_us)
+            )
             record = replace(record, soaking=None, history=history)
-            update = with_way_back_of(soaking, update)
+            update = inherit_rollback_target(soaking, update)
         self._enter(update, record)
         return 0.0
 
-    def _enter(self, update: Update, record: Record) -> None:
-        """Writes down the new state of an update, and prepares for its work."""
+    def _enter(self, update: Update, record: ComponentRecord) -> None:
+        """Persists an update's new state and resets the per-state timers."""
         now_s = self._monotonic_s()
-        if update.state in FINAL:
+        if update.state in FINAL_STATES:
             if record.soaking is None:
                 self._gate.finish()
-            history = with_finished(record.history, update)
+            history = add_to_history(record.history, update)
             self._write(replace(record, update=None, history=history))
             self._work.remove_copies()
-        elif update.state is State.SOAKING:
+        elif update.state is UpdateState.SOAKING:
             self._write(replace(record, update=None, soaking=update))
         else:
             self._write(replace(record, update=update))
-        if update.state is State.SOAKING or self._is_changing:
-            self._watch = Watch(self._settings, now_s, is_up=True)
+        if update.state is UpdateState.SOAKING or self._is_changing:
+            self._watch = SoakMonitor(self._settings, now_s, is_up=True)
         self._start_s = self._next_s = now_s
         self.is_verb_done, self._good_since_s = False, None
-        is_bad = update.state in FINAL - {State.SUCCEEDED}
-        log = self._log.warning if is_bad else self._log.info
+        is_failure = update.state in FINAL_STATES - {UpdateState.SUCCEEDED}
+        log = self._log.warning if is_failure else self._log.info
         log("update", state=update.state, version=update.target.version, reason=update.reason)
 
-    def _write(self, record: Record) -> None:
+    def _write(self, record: ComponentRecord) -> None:
         verification = self._gate.report(record.measured)
         record = replace(record, problem=self._calls.problem, verification=verification)
-        # Somebody may have damaged or deleted the file, and the agent needs it.
+        # Also rewrite the file if it was corrupted or deleted, because the agent depends on it.
         if record != self.record or self._shared.version_of(RECORD_FILE) != self._record_version:
             self._shared.write(RECORD_FILE, encode_record(record))
             self.record, self._record_version = record, self._shared.version_of(RECORD_FILE)
 
 
-def _without_staging(record: Record) -> Record:
-    """Forgets an update that has changed nothing. It was never tried, so the same may be desired again."""
+def _without_staging(record: ComponentRecord) -> ComponentRecord:
+    """Drops an update that is still staging. It does not count as an attempt, so its target can be requested again."""
     if record.update is None:
         return record
     return replace(record, update=None, compared_with="", compared_attempt="")

@@ -1,4 +1,4 @@
-"""The components in the agent's settings file (docs/use/applications.md)."""
+"""Component and application settings in the agent's configuration file (docs/use/applications.md)."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from souverix.settings.declaration import (
 from souverix.settings.directories import overlaps
 from souverix.settings.toml_file import read_toml
 
-#: The updaters that come with the agent.
-SHIPPED = Path(__file__).resolve().parent.parent / "updaters"
+#: The directory of the built-in updaters.
+BUILTIN_UPDATERS_DIR = Path(__file__).resolve().parent.parent / "updaters"
 
-#: Directory in the agent's state directory. It has one directory for each component.
+#: Subdirectory of the agent's state directory that contains one directory per component.
 COMPONENTS_DIRECTORY = "components"
 
-#: Directory of a component, with the content of its versions. The agent fetches it.
+#: Subdirectory of a component's directory that contains the payloads downloaded by the agent.
 PAYLOADS_DIRECTORY = "payloads"
 
-#: Empty file in the directory of a component that a declaration adds.
+#: Empty marker file in the directory of a component that was added by the desired state.
 APPLICATION_FILE = "application"
 
-#: File in the agent's state directory that holds the order to wipe the node.
+#: File in the agent's state directory that contains the wipe order.
 WIPE_FILE = "wipe.json"
 
 is_component_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}").fullmatch
@@ -40,7 +40,7 @@ is_component_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}").fullmatch
 ComponentName = Annotated[
     str,
     Rule(
-        "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit",
+        "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit",
         is_component_name,
     ),
 ]
@@ -58,68 +58,75 @@ _Seconds = Annotated[float, above_zero(86_400)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ComponentSettings:
-    """One component of the node."""
+    """A component that the node manages."""
 
-    #: The updater: one of those that come with the agent, or the path of another one. Required.
-    updater: Annotated[str, Rule("the name or the path of an updater", bool)]
+    #: The name of a built-in updater, or the path of a custom one. Required.
+    updater: Annotated[str, Rule("an updater name or path", bool)]
     #: Environment variables for the updater.
     environment: Environment = field(default_factory=dict)
-    #: Time between two inspections.
+    #: Interval between inspections.
     inspect_interval_s: _Seconds = 30.0
-    #: How long one verb may take. Then the updater is killed, and the verb has failed.
+    #: Timeout for one updater verb. When it expires, the updater is killed and the verb fails.
     verb_timeout_s: _Seconds = 1_800.0
-    #: How long a component may take to come up after an update.
+    #: How long the component may take to become healthy after an update.
     start_timeout_s: _Seconds = 300.0
-    #: How long it must stay healthy before the update has succeeded.
+    #: How long the component must stay healthy for an update to succeed.
     healthy_s: _Seconds = 10.0
-    #: A program that is asked before the component is changed or restarted. Exit code 75: not now. Empty: none.
+    #: Optional hook that runs before the component is changed or restarted. Exit code 75 postpones the change.
     before_change: Annotated[str, Rule("an absolute path", lambda path: path[:1] in ("", "/"))] = ""
-    #: The directory in which templates may write files. Empty: the component can have none.
+    #: The directory that templates are rendered into. Required if the component has templates.
     config_directory: Annotated[str, Rule("an absolute path", re.compile(r"/[^\0]+").fullmatch)] = (
         ""
     )
-    #: A shell command that fails if new files are wrong. Empty: that of the release's manifest.
+    #: Shell command that fails if new configuration files are invalid. Overrides the release manifest.
     validate: Command = ""
-    #: A shell command that makes the component read its files again. Empty: that of the release's manifest.
+    #: Shell command that makes the component reload its configuration files. Overrides the release manifest.
     reload: Command = ""
-    #: Patterns of the files for which a policy may give the template. Empty: those of the release's manifest.
+    #: Glob patterns of the files for which a policy may provide a template. Overrides the release manifest.
     policy_files: Annotated[tuple[str, ...], max_entries(MAX_FILES)] = ()
 
     @property
     def program(self) -> Path:
         """The path of the updater."""
-        return Path(self.updater) if "/" in self.updater else SHIPPED / self.updater
+        return Path(self.updater) if "/" in self.updater else BUILTIN_UPDATERS_DIR / self.updater
 
 
-def _have_own_directories(components: dict[str, ComponentSettings]) -> bool:
-    """Whether no template can write a file of an updater or of another component."""
-    for name, each in components.items():
-        taken = [other.config_directory for key, other in components.items() if key != name]
+def _are_directories_disjoint(components: dict[str, ComponentSettings]) -> bool:
+    """Returns whether each `config_directory` is disjoint from the directories of updaters and other components."""
+    for name, component in components.items():
+        other_directories = [
+            other.config_directory for key, other in components.items() if key != name
+        ]
         for key, other in components.items():
             directory = other.environment.get("DIRECTORY", "")
-            if key != name or Path(each.config_directory) != Path(directory, "config"):
-                taken.append(directory)
-        if each.config_directory and any(overlaps(each.config_directory, d) for d in taken if d):
+            if key != name or Path(component.config_directory) != Path(directory, "config"):
+                other_directories.append(directory)
+        if component.config_directory and any(
+            overlaps(component.config_directory, d) for d in other_directories if d
+        ):
             return False
     return True
 
 
-_APART = Rule(
-    "such that no config_directory overlaps with another one or with a DIRECTORY; its own DIRECTORY/config is allowed",
-    _have_own_directories,
+_DISJOINT_DIRECTORIES = Rule(
+    "configured so that no config_directory overlaps with another one or with a DIRECTORY, except "
+    "for the component's own DIRECTORY/config",
+    _are_directories_disjoint,
 )
 
-#: By name.
-Components = Annotated[dict[ComponentName, ComponentSettings], max_entries(16), _APART]
+#: Component settings, keyed by component name.
+Components = Annotated[
+    dict[ComponentName, ComponentSettings], max_entries(16), _DISJOINT_DIRECTORIES
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplicationSettings:
-    """The components that declarations may add to this node (docs/use/applications.md)."""
+    """Settings for applications that the desired state adds to this node (docs/use/applications.md)."""
 
-    #: The updaters that they may use. Empty: none may be added.
+    #: The updaters that applications may use. If empty, no applications can be added.
     updaters: tuple[Annotated[str, one_of(*UPDATERS)], ...] = ()
-    #: Each gets a directory in this one. Only root, or the user of the updating process, may be able to write it.
+    #: Parent directory of all applications. Must be writable only by root or the updater service's user.
     directory: Annotated[
         str,
         Rule(
@@ -127,46 +134,50 @@ class ApplicationSettings:
             re.compile(r"(/[\w.-]+)+").fullmatch,
         ),
     ] = "/srv/souverix"
-    #: Time between two inspections of each.
+    #: Interval between inspections of each application.
     inspect_interval_s: _Seconds = 30.0
-    #: How long each may take to come up after an update.
+    #: How long an application may take to become healthy after an update.
     start_timeout_s: _Seconds = 300.0
-    #: How long it must stay healthy before the update has succeeded.
+    #: How long an application must stay healthy for an update to succeed.
     healthy_s: _Seconds = 10.0
 
     @property
     def index(self) -> Path:
-        """The directory with a file for each application that has a directory."""
+        """The directory that contains one metadata file per application."""
         return Path(self.directory, ".added")
 
     def added(self) -> list[str]:
-        """Returns the names of the applications that have a directory."""
-        return sorted(filter(is_component_name, (each.name for each in self.index.glob("*"))))
+        """Returns the names of the applications that were added and have not been purged."""
+        return sorted(filter(is_component_name, (path.name for path in self.index.glob("*"))))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Declared:
-    """What the updating process needs of the settings."""
+class UpdaterServiceSettings:
+    """The part of the agent's configuration that the updater service uses."""
 
     components: Components = field(default_factory=dict)
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)
     secrets_directory: SecretsDirectory = ""
 
 
-def declared_in(settings_file: Path) -> Declared:
-    """Reads a settings file. Raises ValueError."""
+def read_service_settings(settings_file: Path) -> UpdaterServiceSettings:
+    """Reads the updater service's settings from the agent's configuration file. Raises ValueError."""
     table = read_toml(settings_file)
     try:
         return from_table(
-            Declared,
-            {each.name: table[each.name] for each in fields(Declared) if each.name in table},
+            UpdaterServiceSettings,
+            {
+                setting.name: table[setting.name]
+                for setting in fields(UpdaterServiceSettings)
+                if setting.name in table
+            },
         )
     except ValueError as error:
         raise ValueError(f"{settings_file}: {error}") from error
 
 
-def applications_in(state_dir: Path) -> list[str]:
-    """Returns the names of the applications in the agent's files, but not many more than a node may have."""
+def list_applications(state_dir: Path) -> list[str]:
+    """Returns the application names in the agent's state directory, up to twice `MAX_APPLICATIONS`."""
     files = state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{APPLICATION_FILE}")
-    names = (each.parent.name for each in islice(files, 2 * MAX_APPLICATIONS))
+    names = (path.parent.name for path in islice(files, 2 * MAX_APPLICATIONS))
     return sorted(filter(is_component_name, names))

@@ -1,6 +1,13 @@
-"""Components that change together: all are staged, then changed in their order, and taken back in the reverse order.
+"""Update groups: components that are updated and rolled back together.
 
-A group has no file of its own. Each member decides from the records of the others, so a crash loses nothing.
+Invariant: no member is changed until all members are staged. Members are then applied in order, and rolled back in
+reverse order if any of them fails.
+
+Example: for the group (db, app), both are staged, db is applied and becomes healthy, and then app is applied. If app
+fails its health check, app is rolled back first and db second.
+
+A group has no state of its own. Each member decides from the other members' records, so a crash loses nothing. The
+design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -9,121 +16,127 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Protocol
 
-from souverix.node.updates.records import Record, Update
-from souverix.node.updates.states import State
+from souverix.node.updates.records import ComponentRecord, Update
+from souverix.node.updates.states import UpdateState
 
-_COMING_UP = (State.STAGING, State.APPLYING, State.VERIFYING)
-_IN_FORCE = (State.APPLYING, State.VERIFYING, State.SOAKING)
+_STARTING_STATES = (UpdateState.STAGING, UpdateState.APPLYING, UpdateState.VERIFYING)
+_ACTIVE_STATES = (UpdateState.APPLYING, UpdateState.VERIFYING, UpdateState.SOAKING)
 
 
-class Member(Protocol):
-    """A component, as the others of its group see it."""
+class GroupMember(Protocol):
+    """The interface that a component exposes to the other members of its group."""
 
-    #: What is on the disk.
-    record: Record
-    #: Whether the verb of its update's state has returned.
+    #: The component's persisted record.
+    record: ComponentRecord
+    #: Whether the verb for the current update state has finished.
     is_verb_done: bool
 
     @property
     def is_well(self) -> bool:
-        """Whether the last inspection of its soak was good."""
+        """Whether the last soak inspection passed."""
 
     def why_not_now(self) -> str:
-        """Asks its application whether it may be changed. Returns why not; empty if it may."""
+        """Runs the before-change hook. Returns its reason for postponing, or an empty string to proceed."""
 
 
-class Group:
-    """The other members of the group of one update, at one moment. An update that is alone has none."""
+class UpdateGroup:
+    """A snapshot of the other members of an update's group. An ungrouped update has no other members."""
 
-    def __init__(self, name: str, update: Update, members: Mapping[str, Member]) -> None:
+    def __init__(self, name: str, update: Update, members: Mapping[str, GroupMember]) -> None:
         self._update, self._attempt = update, update.target.attempt
         order = update.target.group if name in update.target.group else (name,)
         self._earlier = order[: order.index(name)]
-        self._others = {each: members[each] for each in order if each != name and each in members}
-        #: Their newest updates that share an attempt with this one. One that is as it should be has none.
-        self._parts = self._newest(lambda each: not {*each.attempts}.isdisjoint(update.attempts))
+        self._others = {peer: members[peer] for peer in order if peer != name and peer in members}
+        #: Each other member's latest update that shares a rollout attempt with this update. Members that needed no
+        #: update are absent.
+        self._parts = self._newest(lambda other: not {*other.attempts}.isdisjoint(update.attempts))
         soaking = members[name].record.soaking if name in members else None
-        #: Whether the component has changed with the group already, and this is a further change.
+        #: Whether this is a follow-up change to a component that was already updated with the group.
         self._is_further = soaking is not None and self._attempt in soaking.attempts
 
-    def _newest(self, counts: Callable[[Update], bool]) -> dict[str, Update]:
+    def _newest(self, predicate: Callable[[Update], bool]) -> dict[str, Update]:
         return {
-            name: part
+            name: update
             for name, member in self._others.items()
-            if (part := next(filter(counts, member.record.updates), None))
+            if (update := next(filter(predicate, member.record.updates), None))
         }
 
     @property
     def has_begun(self) -> bool:
-        """Whether another member is changed. Then this one must follow, whatever is desired now."""
-        is_changed = any(part.state in _IN_FORCE for part in self._parts.values())
+        """Whether another member has been changed. If so, this member must follow even if its target was replaced."""
+        is_changed = any(update.state in _ACTIVE_STATES for update in self._parts.values())
         return is_changed and not self._is_further
 
     @property
     def is_coming_up(self) -> bool:
-        """Whether another member is not up yet."""
-        return any(part.state in _COMING_UP for part in self._parts.values())
+        """Whether another member is still staging, applying or verifying."""
+        return any(update.state in _STARTING_STATES for update in self._parts.values())
 
     @property
     def has_soaked(self) -> bool:
-        """Whether no other member needs more time to soak."""
+        """Whether all other soaking members are healthy and have completed their soak time."""
         return all(
-            part.soaked_s >= part.target.soak_s and self._others[name].is_well
-            for name, part in self._parts.items()
-            if part.state is State.SOAKING
+            update.soaked_s >= update.target.soak_s and self._others[name].is_well
+            for name, update in self._parts.items()
+            if update.state is UpdateState.SOAKING
         )
 
     @property
     def is_committed(self) -> bool:
-        """Whether another member has given up its way back since this one began to soak."""
+        """Whether another member has committed, and so lost its rollback target, since this member started soaking."""
         return any(
-            part.state in (State.COMMITTING, State.SUCCEEDED)
-            and part.change_us >= self._update.soak_start_us
-            for part in self._parts.values()
+            update.state in (UpdateState.COMMITTING, UpdateState.SUCCEEDED)
+            and update.change_us >= self._update.soak_start_us
+            for update in self._parts.values()
         )
 
     def given_up(self) -> Update | None:
-        """Returns the update with the reason why it is given up, if another member has failed."""
+        """If another member has failed, returns this update annotated with that failure. Otherwise returns None."""
         # A member that needed no update in this attempt can still fail the soak of an earlier one.
-        watched = self._newest(lambda each: each.target.attempt in self._update.attempts)
-        for name, part in (watched | self._parts).items():
-            if not (part.has_come_up or part.state in _COMING_UP):
-                reason = part.reason if part.fails_with else f"{name} failed: {part.reason}"
-                return replace(self._update, reason=reason, fails_with=part.fails_with or name)
+        related_updates = self._newest(lambda other: other.target.attempt in self._update.attempts)
+        for name, update in (related_updates | self._parts).items():
+            if not (update.has_come_up or update.state in _STARTING_STATES):
+                reason = update.reason if update.fails_with else f"{name} failed: {update.reason}"
+                return replace(self._update, reason=reason, fails_with=update.fails_with or name)
         return None
 
     def awaited_to_change(self, *, open_attempt: str) -> str:
-        """Returns a member that is not staged yet, or that comes first and is not up yet; empty if there is none."""
+        """Returns a member that is not staged yet, or an earlier member that is not up yet, or an empty string."""
         for name, member in self._others.items():
-            part = self._parts.get(name)
-            if part is None:
+            update = self._parts.get(name)
+            if update is None:
                 if open_attempt == self._attempt != member.record.compared_attempt:
                     return name
-            elif part.state in _COMING_UP:
-                is_staged = part.state is State.STAGING and member.is_verb_done
+            elif update.state in _STARTING_STATES:
+                is_staged = update.state is UpdateState.STAGING and member.is_verb_done
                 if name in self._earlier or not is_staged:
                     return name
         return ""
 
     def is_at_work(self, name: str) -> bool:
-        """Whether a member stages or changes its component, and so waits for no other."""
-        part = self._parts.get(name)
-        return part is not None and not (
-            part.state is State.STAGING and self._others[name].is_verb_done
+        """Returns whether a member is staging or changing its component, rather than waiting for another member."""
+        update = self._parts.get(name)
+        return update is not None and not (
+            update.state is UpdateState.STAGING and self._others[name].is_verb_done
         )
 
     def why_not_now(self) -> str:
-        """Asks the applications of the members that will be changed. Returns why one of them must not be now."""
-        staged = (name for name, part in self._parts.items() if part.state is State.STAGING)
-        return next(filter(None, (self._others[name].why_not_now() for name in staged)), "")
+        """Runs the before-change hooks of the other staged members. Returns the first reason to postpone, if any."""
+        staged_names = (
+            name for name, update in self._parts.items() if update.state is UpdateState.STAGING
+        )
+        return next(filter(None, (self._others[name].why_not_now() for name in staged_names)), "")
 
     @property
     def may_go_back(self) -> bool:
-        """Whether the later members are put back. They need not be up: their old versions may need this one's."""
+        """Whether all later members have run `rollback`.
+
+        They do not have to be healthy yet, because their old versions may depend on this member's old version.
+        """
         return not any(
-            part.state in _IN_FORCE
-            or (part.state is State.ROLLING_BACK and not self._others[name].is_verb_done)
-            for name, part in self._parts.items()
-            # Members that do not agree on their order would wait for each other.
-            if name not in self._earlier and part.target.group == self._update.target.group
+            update.state in _ACTIVE_STATES
+            or (update.state is UpdateState.ROLLING_BACK and not self._others[name].is_verb_done)
+            for name, update in self._parts.items()
+            # Ignore members with a different group order, which could otherwise deadlock.
+            if name not in self._earlier and update.target.group == self._update.target.group
         )

@@ -1,10 +1,12 @@
-"""`python -P -m souverix.node.updates.image_archive STATE_DIR COMPONENT DIGEST MANIFEST ID ARCHIVE`: packs an image.
+"""Packs the image payloads downloaded by the agent into an OCI archive for an updater.
 
-It turns the payloads that the agent has fetched into an OCI archive for an updater. Only DIGEST is trusted: the chain
-from there decides which payloads belong to the image, and each one is hashed as it is copied. It is a process of its
-own, so that the updating process stays small.
+Usage: `python -P -m souverix.node.updates.image_archive STATE_DIR COMPONENT DIGEST MANIFEST ID ARCHIVE`
 
-It prints why it fails. Its exit code is EXIT_REFUSED if the image can never be used here, and otherwise EXIT_TEMPFAIL.
+Only DIGEST is trusted. Its digest chain determines which payloads belong to the image, and each payload is hashed as it
+is copied. Packing runs in a separate process to keep the updater service's memory use low.
+
+On failure, the process prints the reason. It exits with `EXIT_REJECTED` if the image can never be used on this node, and
+with `EXIT_TEMPFAIL` otherwise.
 """
 
 from __future__ import annotations
@@ -23,16 +25,16 @@ from typing import BinaryIO
 from souverix.formats import oci
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
-from souverix.node.updates.updater import EXIT_REFUSED, EXIT_TEMPFAIL
+from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL
 from souverix.node.updates.work_directory import PayloadUnusable
 from souverix.payloads.platforms import oci_architecture
 
-#: Size of the pieces in which layers are copied.
+#: Buffer size for copying layers.
 COPY_BYTES = 1024 * 1024
 
 
-class _Hashing:
-    """Reads a file, and hashes what was read."""
+class _HashingReader:
+    """Wraps a file and hashes the bytes read from it."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -45,14 +47,14 @@ class _Hashing:
         return data
 
 
-class _Fetched:
-    """The agent's payloads. A damaged one is deleted, so that the agent fetches it again."""
+class _DownloadedBlobs:
+    """The payloads downloaded by the agent. Corrupt payloads are deleted so that the agent downloads them again."""
 
     def __init__(self, files: AgentFiles) -> None:
         self._files = files
 
     def read(self, digest: str) -> bytes:
-        """Returns a document of the image. Raises PayloadUnusable, OSError."""
+        """Reads and verifies an image index, manifest or configuration. Raises PayloadUnusable or OSError."""
         with self._open(digest) as file:
             data = file.read(oci.MAX_DOCUMENT_BYTES)
         if oci.compute_digest(data) != digest:
@@ -65,37 +67,50 @@ class _Fetched:
         with self._open(blob.digest) as file:
             if os.fstat(file.fileno()).st_size != blob.size_bytes:
                 raise self._damaged(blob.digest)
-            hashing = _Hashing(file)
-            archive.addfile(_member(f"blobs/sha256/{name}", blob.size_bytes), hashing)
-        if hashing.hasher.hexdigest() != name:
+            reader = _HashingReader(file)
+            archive.addfile(_tar_entry(f"blobs/sha256/{name}", blob.size_bytes), reader)
+        if reader.hasher.hexdigest() != name:
             raise self._damaged(blob.digest)
 
     def _open(self, digest: str) -> BinaryIO:
         try:
             return self._files.open(digest.removeprefix("sha256:"))
         except OSError as error:
-            raise PayloadUnusable(f"{digest} of the image is not here: {error.strerror}") from error
+            raise PayloadUnusable(
+                f"image blob {digest} is not available on the node: {error.strerror}"
+            ) from error
 
     def _damaged(self, digest: str) -> PayloadUnusable:
         self._files.remove(digest.removeprefix("sha256:"))
-        return PayloadUnusable(f"{digest} of the image is damaged")
+        return PayloadUnusable(f"image blob {digest} is corrupt")
 
 
 def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, path: Path) -> None:
-    """Writes the archive of this machine's image. Raises InvalidImage, PayloadUnusable, OSError.
+    """Writes an OCI archive that contains only the image for this machine's platform.
 
-    The archive has no index of platforms, so the container engine has no choice to make.
+    Args:
+        files: The agent's payload directory.
+        digest: The trusted digest of the image index or manifest.
+        manifest_digest: The manifest digest that `digest` must resolve to on this platform.
+        image_id: The configuration digest that `digest` must resolve to on this platform.
+        path: The archive to create.
+
+    Raises:
+        InvalidImage: If the image is malformed, does not support this platform, or resolves to other digests.
+        PayloadUnusable: If a blob is missing or corrupt.
+        OSError: If reading or writing fails.
     """
-    fetched = _Fetched(files)
-    image = oci.resolve_image(digest, oci_architecture(os.uname().machine), fetched.read)
+    blobs = _DownloadedBlobs(files)
+    image = oci.resolve_image(digest, oci_architecture(os.uname().machine), blobs.read)
     if image.id != image_id:
         raise oci.InvalidImage(
-            f"the image id of {digest} on {image.architecture} is {image.id}, not {image_id}"
+            f"the image ID of {digest} on {image.architecture} is {image.id}, expected {image_id}"
         )
     manifest = image.manifest
     if manifest.digest != manifest_digest:
         raise oci.InvalidImage(
-            f"the manifest of {digest} on {image.architecture} is {manifest.digest}, not {manifest_digest}"
+            f"the manifest of {digest} on {image.architecture} is {manifest.digest}, expected "
+            f"{manifest_digest}"
         )
     entry = {
         "mediaType": manifest.media_type,
@@ -106,38 +121,38 @@ def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, pa
         "oci-layout": {"imageLayoutVersion": "1.0.0"},
         "index.json": {"schemaVersion": 2, "manifests": [entry]},
     }
-    # The packer of an updating process that was killed may still write its own draft.
-    draft = path.with_suffix(f".{os.getpid()}")
+    # Include the PID, because a packer orphaned by a killed updater service may still be writing.
+    temporary = path.with_suffix(f".{os.getpid()}")
     try:
-        with draft.open("wb") as file:
+        with temporary.open("wb") as file:
             with tarfile.TarFile(fileobj=file, mode="w", copybufsize=COPY_BYTES) as archive:
                 for name, document in documents.items():
                     data = json.dumps(document).encode()
-                    archive.addfile(_member(name, len(data)), io.BytesIO(data))
+                    archive.addfile(_tar_entry(name, len(data)), io.BytesIO(data))
                 for blob in replace(image, index=None).blobs:
-                    fetched.copy(blob, archive)
+                    blobs.copy(blob, archive)
             file.flush()
             os.fsync(file.fileno())
-        draft.replace(path)
+        temporary.replace(path)
     finally:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
-def _member(name: str, size_bytes: int) -> tarfile.TarInfo:
+def _tar_entry(name: str, size_bytes: int) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
     member.size = size_bytes
     return member
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Returns the exit code."""
+    """Packs the image and returns the exit code."""
     state_dir, component, digest, manifest_digest, image_id, archive = arguments
     files = AgentFiles(Path(state_dir), COMPONENTS_DIRECTORY, component, PAYLOADS_DIRECTORY)
     try:
         pack(files, digest, manifest_digest, image_id, Path(archive))
     except (oci.InvalidImage, PayloadUnusable, OSError) as error:
         sys.stdout.write(f"{error}\n")
-        return EXIT_REFUSED if isinstance(error, oci.InvalidImage) else EXIT_TEMPFAIL
+        return EXIT_REJECTED if isinstance(error, oci.InvalidImage) else EXIT_TEMPFAIL
     return 0
 
 

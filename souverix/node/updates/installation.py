@@ -1,7 +1,10 @@
-"""The directory of one application, and what its verified releases have said about it.
+"""An application's directory, and the settings read from its verified releases.
 
-DIRECTORY/NAME is the application's. DIRECTORY/.added/NAME says that this process has made it, and holds the updater's
-variables. DIRECTORY/.added/.generations/NAME has the journal of its configuration files. The agent can write none.
+    DIRECTORY/NAME                       the application's releases and data
+    DIRECTORY/.added/NAME                marks the directory as managed, and stores the updater's environment
+    DIRECTORY/.added/.generations/NAME   the journal of the rendered configuration files
+
+The agent cannot write to any of these paths.
 """
 
 from __future__ import annotations
@@ -15,78 +18,82 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from souverix.node.host.erasing import erase
-from souverix.node.updates.declaration import ComponentSettings, Declared
-from souverix.node.updates.pin_files import why_unprotected
-from souverix.node.updates.updater import CallResult, call
+from souverix.node.updates.declaration import ComponentSettings, UpdaterServiceSettings
+from souverix.node.updates.pin_files import find_unsafe_permissions
+from souverix.node.updates.updater import CallResult, run_updater
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS, REMOVED
 from souverix.settings.declaration import from_table
 from souverix.trust.durable_files import write_durably
 
-#: What the updater `files` and the templates put into the directory. All else is the application's data.
-_INSTALLED = (
+#: The entries created by the `files` updater and by templates. Everything else is application data.
+_MANAGED_ENTRIES = (
     *("releases", "current", "current.new", ".previous", ".original", ".link", ".lists", ".staged"),
     *("config", "config.json", "config.json.new", ".config-was-public", "restart-due"),
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Setup:
-    """How the updater is called for one release."""
+class ReleaseSetup:
+    """The updater settings of one release."""
 
     version: str = ""
     updater: str = REMOVED
     environment: dict[str, str] = field(default_factory=dict)
-    #: As in the manifest.
+    #: See `Manifest.before_change`.
     before_change: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Setups:
-    """The releases of an application."""
+class ReleaseSetups:
+    """The current, staged and earlier releases of an application."""
 
-    #: It is written before the updater puts it in force, so that a half installation can be removed.
-    current: Setup = field(default_factory=Setup)
-    staged: Setup | None = None
-    #: The ways back, the newest first: of an update, and of one that soaks. After a removal: what was removed.
-    earlier: tuple[Setup, ...] = ()
+    #: Recorded before the updater activates the release, so that a partial installation can be removed.
+    current: ReleaseSetup = field(default_factory=ReleaseSetup)
+    staged: ReleaseSetup | None = None
+    #: The rollback targets of the current and the soaking update, newest first. After a removal, the removed release.
+    earlier: tuple[ReleaseSetup, ...] = ()
 
 
 class Installation:
-    """One application on the disk. Methods raise OSError and ValueError."""
+    """An application installed on disk. Methods raise OSError or ValueError."""
 
-    def __init__(self, name: str, declared: Declared) -> None:
-        self._name, self._declared, self._allowed = name, declared, declared.applications
+    def __init__(self, name: str, service_settings: UpdaterServiceSettings) -> None:
+        self._name, self._declared, self._allowed = (
+            name,
+            service_settings,
+            service_settings.applications,
+        )
         self._directory = Path(self._allowed.directory, name)
         self._file = self._allowed.index / name
-        #: Not in the work directory, which is erased with the agent's state while the files stay.
+        #: Outside the work directory, which is erased with the agent's state while the rendered files remain.
         self.generations = self._allowed.index / ".generations" / name
 
-    def read(self) -> Setups:
-        """Returns what is installed and staged. Raises ValueError if the file is damaged or unprotected."""
+    def read(self) -> ReleaseSetups:
+        """Returns the installed and staged releases. Raises ValueError if the file is corrupt or writable by others."""
         if not self._file.exists():
-            return Setups(current=Setup(updater=PURGED))
-        if problem := why_unprotected(self._file, os.geteuid()):
+            return ReleaseSetups(current=ReleaseSetup(updater=PURGED))
+        if problem := find_unsafe_permissions(self._file, os.geteuid()):
             raise ValueError(problem)
         try:
-            return from_table(Setups, json.loads(self._file.read_bytes()))
+            return from_table(ReleaseSetups, json.loads(self._file.read_bytes()))
         except (ValueError, TypeError) as error:
-            raise ValueError(f"{self._file} is damaged: {error}") from error
+            raise ValueError(f"{self._file} is corrupt: {error}") from error
 
-    def write(self, setups: Setups) -> None:
-        """Notes what is installed and staged, and makes the directories. Raises ValueError if they are unprotected."""
-        _make_readable(self._allowed.index)
-        if problem := why_unprotected(self._allowed.index, os.geteuid()):
+    def write(self, setups: ReleaseSetups) -> None:
+        """Records the releases and creates the directories. Raises ValueError if others can write to the index."""
+        _create_readable_directories(self._allowed.index)
+        if problem := find_unsafe_permissions(self._allowed.index, os.geteuid()):
             raise ValueError(problem)
         write_durably(self._file, json.dumps(asdict(setups), indent=1).encode(), private=True)
-        _make_readable(self._directory / "data")
+        _create_readable_directories(self._directory / "data")
 
-    def settings(self, setup: Setup) -> ComponentSettings:
-        """Returns the settings that the owner would have written for a release."""
-        own = {"DIRECTORY": str(self._directory), "SOUVERIX_ADDED": "1"}
+    def settings(self, setup: ReleaseSetup) -> ComponentSettings:
+        """Builds the component settings for a release, as if the node owner had configured it."""
+        fixed_variables = {"DIRECTORY": str(self._directory), "SOUVERIX_ADDED": "1"}
         hook = self._directory / "current" / setup.before_change
         return ComponentSettings(
             updater=setup.updater,
-            environment=setup.environment | own,
+            environment=setup.environment | fixed_variables,
             before_change=str(hook) if setup.before_change else "",
             config_directory=str(self._directory / "config"),
             inspect_interval_s=self._allowed.inspect_interval_s,
@@ -94,50 +101,54 @@ class Installation:
             healthy_s=self._allowed.healthy_s,
         )
 
-    def blockers(self, setup: Setup) -> Iterator[str]:
-        """Yields why a release must not be installed, for people."""
+    def blockers(self, setup: ReleaseSetup) -> Iterator[str]:
+        """Yields human-readable reasons why a release cannot be installed."""
         current, unit = self.read().current, setup.environment.get("UNIT")
         if setup.updater not in self._allowed.updaters:
-            yield f"the node's owner has not allowed the updater {setup.updater[:63]}"
-        is_alike = (current.updater, current.environment.get("UNIT")) == (setup.updater, unit)
-        if current.updater not in REMOVALS and not is_alike:
-            yield "it is installed with another updater or unit: remove it first"
+            yield f"updater {setup.updater[:63]} is not allowed by applications.updaters on the node"
+        is_compatible = (current.updater, current.environment.get("UNIT")) == (setup.updater, unit)
+        if current.updater not in REMOVALS and not is_compatible:
+            yield "the application is installed with a different updater or unit; remove it first"
         for name in ("NAMESPACE", "RELEASE") if current.updater == "helm" else ():
             if current.environment.get(name) != setup.environment.get(name):
-                yield f"it is installed with another {name}: remove it first"
+                yield f"the application is installed with a different {name}; remove it first"
         if current.updater == PURGED and os.path.lexists(self._directory):
-            yield f"{self._directory} exists, and is not of an application"
-        others = [name for name in self._allowed.added() if name != self._name]
-        if len(others) >= MAX_APPLICATIONS:
-            yield f"the node has {MAX_APPLICATIONS} applications: purge one"
-        for name in others if unit else ():
+            yield f"{self._directory} already exists and is not managed by Souverix"
+        other_names = [name for name in self._allowed.added() if name != self._name]
+        if len(other_names) >= MAX_APPLICATIONS:
+            yield f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge one first"
+        for name in other_names if unit else ():
             setups = Installation(name, self._declared).read()
             if unit == (setups.staged or setups.current).environment.get("UNIT"):
-                yield f"{unit} is the unit of {name}"
-        own = self._directory.resolve()
-        for name, each in self._declared.components.items():
-            if unit and each.environment.get("UNIT") in (unit, unit.removesuffix(".service")):
-                yield f"{unit} is the unit of {name}"
-            for path in filter(None, (each.environment.get("DIRECTORY"), each.config_directory)):
-                if own.is_relative_to(other := Path(path).resolve()) or other.is_relative_to(own):
-                    yield f"{self._directory} overlaps with {path} of {name}"
+                yield f"unit {unit} is already used by {name}"
+        directory = self._directory.resolve()
+        for name, component in self._declared.components.items():
+            if unit and component.environment.get("UNIT") in (unit, unit.removesuffix(".service")):
+                yield f"unit {unit} is already used by {name}"
+            for path in filter(
+                None, (component.environment.get("DIRECTORY"), component.config_directory)
+            ):
+                if directory.is_relative_to(
+                    other_directory := Path(path).resolve()
+                ) or other_directory.is_relative_to(directory):
+                    yield f"{self._directory} overlaps with {path}, which is used by {name}"
 
     def remove(self, work: Path, *, purges: bool) -> CallResult:
-        """Has the updater take the application away, and deletes its files. `work` is the updater's own directory."""
+        """Runs the updater's `remove` in `work` and deletes the installed files. If `purges`, also deletes the data."""
         setups = self.read()
         if setups.current.updater == PURGED:
             return CallResult(0, "")
-        # After a removal, the last updater may still have data outside of the directory.
-        last = setups.earlier[:1] if setups.current.updater == REMOVED else (setups.current,)
-        _make_readable(self._directory)
-        if last:
-            settings = self.settings(last[0])
+        # Even after a removal, the last updater may have data to purge outside the directory.
+        last_setups = setups.earlier[:1] if setups.current.updater == REMOVED else (setups.current,)
+        _create_readable_directories(self._directory)
+        if last_setups:
+            settings = self.settings(last_setups[0])
             environment = settings.environment | {
                 "SOUVERIX_COMPONENT": self._name,
                 "SOUVERIX_DIR": str(work),
                 "SOUVERIX_PURGE": "1" * purges,
             }
-            result = call(
+            result = run_updater(
                 settings.program,
                 "remove",
                 environment,
@@ -148,7 +159,7 @@ class Installation:
             if result.exit_code:
                 return result
         for path in self._directory.iterdir():
-            if path.name in _INSTALLED:
+            if path.name in _MANAGED_ENTRIES:
                 _delete(path)
         if self.generations.exists():
             erase(self.generations)
@@ -156,17 +167,17 @@ class Installation:
             shutil.rmtree(self._directory)
             erase(self._file)
         else:
-            self.write(Setups(earlier=last))
+            self.write(ReleaseSetups(earlier=last_setups))
         return CallResult(0, "")
 
 
-def purge_all(declared: Declared) -> None:
-    """Removes all applications with their data. One that fails does not keep the others. Raises OSError."""
+def purge_all(service_settings: UpdaterServiceSettings) -> None:
+    """Removes all applications and their data, continuing after failures. Raises OSError if any removal failed."""
     problems = []
-    for name in declared.applications.added():
+    for name in service_settings.applications.added():
         try:
             with tempfile.TemporaryDirectory() as work:
-                result = Installation(name, declared).remove(Path(work), purges=True)
+                result = Installation(name, service_settings).remove(Path(work), purges=True)
             if result.exit_code:
                 problems.append(f"{name}: {result.reason}")
         except (OSError, ValueError) as error:
@@ -176,16 +187,16 @@ def purge_all(declared: Declared) -> None:
 
 
 def _delete(path: Path) -> None:
-    """Overwrites nothing: the application's user may have put hard links there."""
+    """Deletes a path without overwriting its content, because the application's user may have planted hard links."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:
         path.unlink()
 
 
-def _make_readable(directory: Path) -> None:
-    """Makes the missing directories of a path whatever the umask is: applications run as other users."""
-    for each in reversed((directory, *directory.parents)):
-        if not each.exists():
-            each.mkdir()
-            each.chmod(0o755)
+def _create_readable_directories(directory: Path) -> None:
+    """Creates missing directories with mode 0755 regardless of the umask, because applications run as other users."""
+    for path in reversed((directory, *directory.parents)):
+        if not path.exists():
+            path.mkdir()
+            path.chmod(0o755)

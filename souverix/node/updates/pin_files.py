@@ -1,4 +1,4 @@
-"""The files of a node's pins: the owner's, and the successions that the agent has received."""
+"""The files that define a node's pinned signers: the owner's pins file and the key successions from the controller."""
 
 from __future__ import annotations
 
@@ -8,41 +8,43 @@ from collections.abc import Iterable
 from pathlib import Path
 
 OFFERED_FILE = "pin_successions.json"
-"""In the agent's state directory: the successions that the controller has sent, unverified."""
+"""File in the agent's state directory that contains the unverified successions sent by the controller."""
 
 VERIFICATION_DIRECTORY = "verification"
-"""In the directory of the updating process: the successions that it has followed, and the counters."""
+"""Subdirectory of the updater service's directory that contains the accepted successions and release counters."""
 
 
-def pins_file_of(settings_file: Path) -> Path:
-    """Returns where the pins are, if the node has any: node.pins.toml beside node.toml."""
+def pins_file_path(settings_file: Path) -> Path:
+    """Returns the path of the pins file, for example node.pins.toml next to node.toml. The file may not exist."""
     return settings_file.with_suffix(".pins.toml")
 
 
-def why_unprotected(file: Path, user: int = 0) -> str:
-    """Returns how somebody besides root and a user can change or remove a file; empty if nobody can. Raises OSError."""
-    real = file.resolve()
-    for path in (real, *real.parents, *file.absolute().parents):
-        found = path.stat()
-        if found.st_uid not in (0, user):
-            return f"{path} does not belong to root"
-        is_sticky = stat.S_ISDIR(found.st_mode) and found.st_mode & stat.S_ISVTX
-        if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not is_sticky:
-            return f"others than its owner may write {path}"
+def find_unsafe_permissions(file: Path, user: int = 0) -> str:
+    """Describes how anyone except root and `user` could modify or remove a file, or returns "". Raises OSError."""
+    resolved = file.resolve()
+    for path in (resolved, *resolved.parents, *file.absolute().parents):
+        status = path.stat()
+        if status.st_uid not in (0, user):
+            return f"{path} is not owned by root"
+        is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
+        if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not is_sticky:
+            return f"{path} is writable by group or others"
     return ""
 
 
 def encode_successions(documents: Iterable[str]) -> bytes:
-    """Returns the content of a file of successions."""
+    """Encodes the content of a successions file."""
     return json.dumps([*documents]).encode()
 
 
 def parse_successions(content: bytes) -> tuple[str, ...]:
-    """Returns the successions in a file. Raises ValueError."""
+    """Parses the content of a successions file. Raises ValueError."""
     try:
         documents = json.loads(content)
     except RecursionError as error:
-        raise ValueError("it nests too deep") from error
-    if not isinstance(documents, list) or not all(isinstance(each, str) for each in documents):
-        raise ValueError("it holds no list of successions")
+        raise ValueError("the JSON is nested too deeply") from error
+    if not isinstance(documents, list) or not all(
+        isinstance(document, str) for document in documents
+    ):
+        raise ValueError("expected a list of key successions")
     return tuple(documents)

@@ -1,9 +1,9 @@
-"""What the agent and the updating process write down for each other, as JSON files, one directory a component.
+"""The JSON files through which the agent and the updater service communicate, in one directory per component.
 
-`target.json` says what a component should be: the agent writes it. `record.json` says what it is, and which updates
-were made: the updating process writes it. It is also the journal from which that process continues after a crash.
+The agent writes the desired state to `target.json`. The updater service writes the observed state and update history to
+`record.json`, which is also the journal from which it resumes after a crash.
 
-During a self-update, the agent and the updating process have different versions. So both ignore unknown fields.
+During a self-update the two processes run different versions, so both ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar, get_type_hints
 
 from souverix.node.updates.file_states import MeasuredFiles
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVALS, is_as_declared
 from souverix.settings.config_files import labels_among
 from souverix.settings.declaration import Rule, from_table, split_annotation
@@ -28,21 +28,21 @@ T = TypeVar("T")
 TARGET_FILE = "target.json"
 RECORD_FILE = "record.json"
 
-RESTART = "restart "
-"""Begins the command of a target that only restarts the component, which is like it already."""
+RESTART_PREFIX = "restart "
+"""The `Target.command` prefix of a target that restarts the component without changing it."""
 
 RUNNING_FILE = "running"
-"""Exists while an updater changes the component. It holds the id of the call."""
+"""Exists while an updater is changing the component, and contains the ID of that updater run."""
 
 MAX_HISTORY = 20
-"""Most finished updates that are kept."""
+"""Maximum number of finished updates in the history."""
 
-KEPT_RELEASES = 2
-"""Releases whose content stays after they were installed: the one that runs, and the one before."""
+RETAINED_RELEASES = 2
+"""Number of installed releases whose payloads are retained: the running release and its predecessor."""
 
-_Version = Annotated[str, Rule("text without NUL", lambda text: "\0" not in text)]
+_Version = Annotated[str, Rule("a string without NUL characters", lambda text: "\0" not in text)]
 
-#: It becomes the name of a file.
+#: Validated strictly, because digests are used as file names.
 _Digest = Annotated[str, Rule("a digest", re.compile(r"(sha256:[0-9a-f]{64})?").fullmatch)]
 
 
@@ -56,75 +56,76 @@ class PayloadRef:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Release:
-    """What the controller says of the release of a version (`souverix.v1.Release`). None of it is verified."""
+    """Unverified release metadata from the controller (`souverix.v1.Release`)."""
 
-    #: The digest that signatures name.
+    #: The digest that the signatures cover.
     digest: _Digest = ""
-    #: Digest of the image's configuration. Empty: the content is a file.
+    #: The image configuration digest, or empty if the artifact is a file.
     image_id: _Digest = ""
-    #: All that the image consists of on this platform.
+    #: All blobs of the image for this platform.
     payloads: tuple[PayloadRef, ...] = ()
-    #: The list whose digest is `digest`, if the release has a file for each platform (`souverix.payloads.platforms`).
+    #: For a release with one file per platform, the list that hashes to `digest` (`souverix.payloads.platforms`).
     platform_list: str = ""
-    #: Signed documents, each in base64.
+    #: Base64-encoded signed documents.
     signatures: tuple[str, ...] = ()
-    #: True: the updater must not get the version by its name.
+    #: If true, the updater must use the provided payload and must not download the version by name.
     content_required: bool = False
-    #: Why the node cannot have the version. The agent gives the updating process no such target.
+    #: Why the controller withholds the version from this node. Such a target never reaches the updater service.
     refusal: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """What a component should be."""
+    """The desired state of a component."""
 
-    #: Empty: any version is right.
+    #: If empty, any version is acceptable.
     version: _Version = ""
-    #: Digest of the version's content, "sha256:…": a file, or an image's manifest. Empty: the updater gets the content
-    #: by itself.
+    #: The digest ("sha256:…") of the version's file or image manifest. If empty, the updater obtains the version
+    #: itself.
     payload: _Digest = ""
-    #: None: no artifact declares the version.
+    #: None if no artifact is registered for the version.
     release: Release | None = None
-    #: The configuration in canonical JSON; of finished updates only its digest, because it can be large. Empty: the
-    #: component keeps the one that it has.
+    #: The configuration as canonical JSON, or only its digest in finished updates. If empty, the component keeps its
+    #: current configuration.
     config: str = ""
-    #: Names the command that asked for it. Such a target is tried once. Empty: it holds until there is another one.
+    #: The ID of the command that requested this target, which is then attempted only once. If empty, the target is
+    #: enforced until it is replaced.
     command: str = ""
-    #: What holds again after the command. None: nothing.
+    #: The target to enforce again after the command, if any.
     standing: Target | None = None
-    #: Names the attempt of a rollout that asks for it. Empty: none does, and the next two do not apply.
+    #: The ID of the rollout attempt that requested this target. If empty, `soak_s` and `group` do not apply.
     attempt: str = ""
-    #: How long the component is watched after it came up.
+    #: How long the component is monitored after it becomes healthy.
     soak_s: float = 0.0
-    #: The components that change together, in their order. Empty: this one changes alone.
+    #: The components that are updated together, in order. Empty if this component is updated alone.
     group: tuple[str, ...] = ()
-    #: Why the node must not go back from this version by itself. Empty: it may.
+    #: Why the node must not roll back from this version automatically. Empty if rollback is allowed.
     irreversible_reason: str = ""
-    #: The reasons why a downgrade must not cross certain versions, by version.
+    #: The versions that a downgrade must not cross, each mapped to the reason.
     irreversible_versions: dict[str, str] = field(default_factory=dict)
-    #: The node's labels, for templates. None: not known, so those of the files in force stay.
+    #: The node labels for templates. If None, the labels that the active files were rendered with are reused.
     labels: dict[str, str] | None = None
-    #: Only of a way back: the `MeasuredFiles.generation` to restore.
+    #: For a rollback target, the `MeasuredFiles.generation` to restore.
     generation: str = ""
-    #: Adds or removes an application (`souverix.settings.applications`). Empty: neither.
+    #: If set, adds or removes an application (see `souverix.settings.applications`).
     updater: str = ""
 
     @property
     def key(self) -> str:
-        """Equal for targets that are the same to the component. A failed one is not tried again."""
+        """A hash that identifies equivalent targets, so that a failed target is not retried."""
         parts = (self.version, self.payload, self.config_hash, self.command)
         return hashlib.sha256(("\0".join(parts) + self.updater).encode()).hexdigest()
 
     def is_same_change(self, other: Target) -> bool:
-        """Whether another target wants the same of the component, whoever asks for it."""
-        mine, others = (
-            (each.version, each.payload, each.config_hash, each.is_restart, each.updater)
-            for each in (self, other)
+        """Returns whether `other` requests the same change, regardless of which command or rollout requested it."""
+        own_fields, other_fields = (
+            (target.version, target.payload, target.config_hash, target.is_restart, target.updater)
+            for target in (self, other)
         )
-        return mine == others
+        return own_fields == other_fields
 
     def without_terms(self) -> Target:
-        """Returns the target as part of no attempt."""
+        """Returns the target without its rollout attempt, soak time and group."""
         return replace(self, attempt="", soak_s=0.0, group=())
 
     @property
@@ -136,29 +137,29 @@ class Target:
 
     @property
     def image_id(self) -> str:
-        """Digest of the image's configuration; empty if the content is no image."""
+        """The image configuration digest, or empty if the artifact is not an image."""
         return self.release.image_id if self.release else ""
 
     @property
     def payloads(self) -> list[str]:
-        """Digests of all payloads that the content consists of."""
-        of_image = [payload.digest for payload in self.release.payloads] if self.release else []
-        return (of_image or [self.payload]) if self.payload else []
+        """The digests of all payloads that this target needs."""
+        image_blobs = [payload.digest for payload in self.release.payloads] if self.release else []
+        return (image_blobs or [self.payload]) if self.payload else []
 
     @property
     def installed_digest(self) -> str:
-        """What `Measured.digest` is once the content is installed; empty if that is not known."""
+        """The expected `Measured.digest` after installation, or empty if unknown."""
         return self.image_id or self.payload
 
     @property
     def requires_content(self) -> bool:
-        """Whether the updater must not fetch anything by its name."""
+        """Whether the updater is forbidden to download the version by name."""
         return self.release is not None and self.release.content_required
 
     @property
     def is_restart(self) -> bool:
         """Whether the component should only restart."""
-        return self.command.startswith(RESTART)
+        return self.command.startswith(RESTART_PREFIX)
 
     @property
     def is_removal(self) -> bool:
@@ -167,128 +168,133 @@ class Target:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is desired."""
+        """Whether the target requests nothing."""
         return not (self.version or self.config or self.is_restart or self.updater)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
-    """What an updater measured."""
+class Measurement:
+    """The result of inspecting a component."""
 
     version: str = ""
-    #: What is installed: the digest of the file from which it came, or the id of the image. Empty: not known.
+    #: The digest of the installed artifact, or the image ID. Empty if unknown.
     digest: _Digest = ""
-    #: What is wrong with the installed files. Then there is no digest. Empty: nothing that is known.
+    #: Describes any corruption of the installed files. If set, `digest` is empty.
     damage: str = ""
-    #: The updater does not know the digest, but can compare what is installed with a content.
+    #: Whether the digest is unknown, but the updater can compare the installed files with a payload.
     is_adoptable: bool = False
-    #: As in `Target`. Empty: it is no application.
+    #: See `Target.updater`. Empty if the component is not an application.
     updater: str = ""
-    #: In canonical JSON. Empty: there is none.
+    #: The configuration as canonical JSON, or empty if there is none.
     config: str = ""
-    #: "ok", "degraded" or "failed". Empty: the component has no health of its own.
+    #: "ok", "degraded" or "failed", or empty if the updater does not report health.
     health: str = ""
     reason: str = ""
     values: dict[str, str] = field(default_factory=dict)
-    #: None: it has no templates.
+    #: None if the component has no templates.
     files: MeasuredFiles | None = None
 
     def fits(self, target: Target) -> bool:
-        """Whether release and configuration are those of the target."""
+        """Returns whether both the release and the configuration match the target."""
         return self.has_release(target) and self.has_config(target)
 
     def has_config(self, target: Target) -> bool:
-        """Whether the configuration is that of the target, also in its files. A restart writes none."""
+        """Returns whether the configuration and rendered files match the target. A restart ignores rendered files."""
         differs = self.files and not target.is_restart and self.files.difference(target.labels)
         return target.config in ("", self.config) and not differs
 
     def has_release(self, target: Target) -> bool:
-        """Whether the version is that of the target, and nothing shows that the content is another."""
+        """Returns whether the version matches the target, with no sign of different or corrupt content."""
         if not is_as_declared(target.updater, self.updater):
             return False
         if not target.version:
             return True
         digest = target.installed_digest
-        is_other = bool(self.damage or (digest and self.digest not in ("", digest)))
-        return self.version == target.version and not is_other
+        has_different_content = bool(self.damage or (digest and self.digest not in ("", digest)))
+        return self.version == target.version and not has_different_content
 
     def needs_content(self, target: Target) -> bool:
-        """Whether the target's content must be installed. A command also asks for it if the content is not known."""
-        is_asked_for = bool(target.command and target.payload) and not target.is_restart
-        return not self.has_release(target) or (is_asked_for and self.is_adoptable)
+        """Returns whether the target's payload must be installed. A command also reinstalls unidentified content."""
+        is_requested = bool(target.command and target.payload) and not target.is_restart
+        return not self.has_release(target) or (is_requested and self.is_adoptable)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Update:
-    """One update. Times are microseconds since 1970."""
+    """One update of a component. Timestamps are microseconds since the Unix epoch."""
 
     target: Target
-    #: What was there before, for the way back.
+    #: The rollback target: the component's state before the update.
     previous: Target
-    #: The digest that was measured before. Empty: not known.
+    #: The digest measured before the update, or empty if unknown.
     previous_digest: _Digest = ""
-    #: The version was there before, but damaged or with another content.
+    #: Whether the version was already installed, but corrupt or with different content.
     reinstalls: bool = False
-    state: State = State.STAGING
+    state: UpdateState = UpdateState.STAGING
     reason: str = ""
     start_us: int = 0
-    #: When it reached this state.
+    #: When the update entered its current state.
     change_us: int = 0
-    #: How often the updating process ended while the updater did the work of this state.
+    #: How many times the updater service was terminated while running this state's verb.
     interruptions: int = 0
-    #: If the node refused the release: a digest of the signatures and pins by which it did. Otherwise empty.
+    #: If the node rejected the release, a digest of the signatures and pins used for that decision.
     refused_with: str = ""
-    #: The component was degraded or had failed before. So it may be degraded afterwards.
+    #: Whether the component was degraded or failed before the update. If so, degraded health is accepted afterwards.
     was_unwell: bool = False
-    #: When it began to soak. 0: it has not.
+    #: When the soak started, or 0 if it has not.
     soak_start_us: int = 0
-    #: For how long it was seen healthy since then, by the monotonic clock.
+    #: The healthy time accumulated during the soak, measured with the monotonic clock.
     soaked_s: float = 0.0
-    #: The other component of its group for whose failure it is given up. Empty: none.
+    #: The group member whose failure aborted this update, if any.
     fails_with: str = ""
-    #: The attempts whose changes its way back takes back. Empty: that of its target.
+    #: The rollout attempts whose changes a rollback of this update reverts. Defaults to the target's attempt.
     made_in: tuple[str, ...] = ()
-    #: Key of the last target that wanted its version and was in force while it soaked. It is a try of that one, too.
+    #: The key of the latest target that this update satisfied while soaking. The update also counts as an attempt at
+    #: that target.
     stands_for: str = ""
-    #: The labels that its templates can read.
+    #: The node labels that the update's templates can read.
     label_names: tuple[str, ...] = ()
 
     def has_labels_of(self, target: Target) -> bool:
-        """Whether its templates would get the same labels from another target."""
+        """Returns whether `target` has the same values for the labels that this update's templates read."""
         names = () if target.command else self.label_names
         return labels_among(names, self.target.labels) == labels_among(names, target.labels)
 
     @property
     def attempts(self) -> tuple[str, ...]:
-        """The attempts in which it has changed the component. Updates that share one go back together."""
+        """The rollout attempts that this update belongs to. Updates that share an attempt roll back together."""
         return self.made_in or (self.target.attempt,)
 
     @property
     def changes_release(self) -> bool:
-        """Whether it installs or removes something."""
-        is_other = self.target.version not in ("", self.previous.version)
-        return is_other or self.reinstalls or self.target.is_removal
+        """Whether the update installs or removes a release."""
+        changes_version = self.target.version not in ("", self.previous.version)
+        return changes_version or self.reinstalls or self.target.is_removal
 
     @property
     def irreversible_reason(self) -> str:
-        """Why it must not be taken back once it was applied; empty if it may."""
+        """Why the update must not be rolled back once applied, or empty if rollback is allowed."""
         return (
             "" if self.target.version == self.previous.version else self.target.irreversible_reason
         )
 
     @property
     def is_first_config(self) -> bool:
-        """Whether it gives a configuration to a component that had none."""
+        """Whether the update configures a component that had no configuration."""
         return bool(self.target.config) and not self.previous.config
 
     @property
     def has_come_up(self) -> bool:
-        """Whether it came up, and has not failed since."""
-        is_replaced = self.state is State.UNDONE and self.soak_start_us != 0
-        return is_replaced or self.state in (State.SOAKING, State.COMMITTING, State.SUCCEEDED)
+        """Whether the update passed verification and has not failed since."""
+        is_replaced = self.state is UpdateState.UNDONE and self.soak_start_us != 0
+        return is_replaced or self.state in (
+            UpdateState.SOAKING,
+            UpdateState.COMMITTING,
+            UpdateState.SUCCEEDED,
+        )
 
     def summary(self) -> Update:
-        """The update without its configurations and signatures."""
+        """Returns a compact copy for the history, without configurations and signatures."""
         labels = labels_among(self.label_names, self.target.labels) or None
         target, previous = (
             replace(self.target, labels=labels, irreversible_versions={}),
@@ -303,7 +309,7 @@ class Update:
 
 
 class Grade(StrEnum):
-    """What the node has proved of a release, as in `souverix.v1.VerificationGrade`."""
+    """How strongly the node has verified a release. Mirrors `souverix.v1.VerificationGrade`."""
 
     UNSPECIFIED = "UNSPECIFIED"
     NONE = "NONE"
@@ -312,22 +318,22 @@ class Grade(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PinsInForce:
-    """What the node's pins say about one component."""
+class EffectivePins:
+    """The effective signer pins for one component."""
 
-    #: True: it gets verified releases only.
+    #: Whether the component accepts only verified releases.
     is_pinned: bool = False
-    #: Empty: the node has no pins, or they are unusable.
+    #: Empty if the node has no pins or they are invalid.
     name: str = ""
     generation: int = 0
     requires_statement: bool = False
-    #: Why the pins are unusable. Empty: they are usable.
+    #: Why the pins cannot be used, or empty if they can.
     problem: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Refusal:
-    """A release that the node did not install."""
+class ReleaseRejection:
+    """A release that the node rejected."""
 
     version: str
     payload: str
@@ -337,93 +343,100 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verification:
-    """How the node verifies a component, and what it has proved of the release that runs."""
+    """A component's effective pins, and the verification result of its running release."""
 
-    pins: PinsInForce = PinsInForce()
+    pins: EffectivePins = EffectivePins()
     grade: Grade = Grade.NONE
     signer: str = ""
     counter: int = 0
     highest_counter: int = 0
-    #: The last refusal since a release was accepted.
-    refusal: Refusal | None = None
+    #: The latest rejection, cleared when a release is accepted.
+    refusal: ReleaseRejection | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
-    """What is known of a component. None and empty: nothing yet."""
+class ComponentRecord:
+    """A component's observed state and update history. Fields are None or empty until known."""
 
-    measured: Measured | None = None
-    #: Why it cannot be measured now. Empty: it can.
+    measured: Measurement | None = None
+    #: Why the last inspection failed, or empty if it succeeded.
     problem: str = ""
-    #: Key of the target with which it was compared.
+    #: The key of the target that the component was last compared with.
     compared_with: str = ""
     #: The update in progress.
     update: Update | None = None
-    #: Summaries of the finished updates, the newest first.
+    #: Summaries of finished updates, newest first.
     history: tuple[Update, ...] = ()
-    #: None: not inspected yet.
+    #: None until the first inspection.
     verification: Verification | None = None
-    #: The update that is SOAKING. It is not in `update`, because others go on meanwhile.
+    #: The SOAKING update. Stored separately from `update`, because other updates can run during a soak.
     soaking: Update | None = None
-    #: The last attempt with whose target it was compared.
+    #: The last rollout attempt whose target the component was compared with.
     compared_attempt: str = ""
 
     @property
     def updates(self) -> tuple[Update, ...]:
-        """All updates: first those that have not ended, then the history."""
+        """All updates: unfinished ones first, followed by the history."""
         return (*filter(None, (self.update, self.soaking)), *self.history)
 
     def last_try(self, target: Target) -> Update | None:
-        """Returns the newest finished update that counts as a try of a target.
+        """Returns the latest finished update that attempted `target`, or None.
 
-        In an attempt, it does not matter whether a command or the desired state asked. After it, its tries still count
-        for the desired state.
+        Within a rollout attempt, updates requested by a command and by the desired state are equivalent. After the
+        rollout attempt ends, its updates still count as attempts at the desired state.
         """
 
-        def counts(update: Update) -> bool:
-            tried = update.target
-            if update.stands_for == target.key and target.attempt in ("", tried.attempt):
+        def is_attempt_at_target(update: Update) -> bool:
+            attempted = update.target
+            if update.stands_for == target.key and target.attempt in ("", attempted.attempt):
                 return True
             if target.attempt:
-                is_same_attempt = tried.attempt == target.attempt
-                is_same_command = bool(target.command) and tried.key == target.key
-                return is_same_command or (is_same_attempt and tried.is_same_change(target))
-            is_left_over = bool(tried.attempt) and not target.command
-            return tried.key == target.key or (is_left_over and tried.is_same_change(target))
+                is_same_attempt = attempted.attempt == target.attempt
+                is_same_command = bool(target.command) and attempted.key == target.key
+                return is_same_command or (is_same_attempt and attempted.is_same_change(target))
+            is_from_past_rollout = bool(attempted.attempt) and not target.command
+            return attempted.key == target.key or (
+                is_from_past_rollout and attempted.is_same_change(target)
+            )
 
-        return next((u for u in self.history if counts(u) and u.has_labels_of(target)), None)
+        return next(
+            (u for u in self.history if is_attempt_at_target(u) and u.has_labels_of(target)), None
+        )
 
 
-def last_releases(history: tuple[Update, ...]) -> list[Target]:
-    """Returns the newest target of each release whose content stays."""
+def retained_releases(history: tuple[Update, ...]) -> list[Target]:
+    """Returns the latest target of each release whose payloads are retained."""
     releases: dict[str, Target] = {}
     for update in history:
         if update.has_come_up and update.target.payload:
             releases.setdefault(update.target.payload, update.target)
-    return [*releases.values()][:KEPT_RELEASES]
+    return [*releases.values()][:RETAINED_RELEASES]
 
 
-def with_finished(history: tuple[Update, ...], update: Update) -> tuple[Update, ...]:
-    """Returns a history with one more update. Only its last releases list their payloads: it is read each second."""
+def add_to_history(history: tuple[Update, ...], update: Update) -> tuple[Update, ...]:
+    """Returns the history with a finished update prepended.
+
+    Payload lists are dropped for all but the retained releases, because the record is read every second.
+    """
     history = (update.summary(), *history)[:MAX_HISTORY]
-    kept = last_releases(history)
+    retained_targets = retained_releases(history)
 
-    def shortened(target: Target) -> Target:
-        if target.release is None or any(target is each for each in kept):
+    def compact(target: Target) -> Target:
+        if target.release is None or any(target is retained for retained in retained_targets):
             return target
         return replace(target, release=replace(target.release, payloads=()))
 
-    return tuple(replace(each, target=shortened(each.target)) for each in history)
+    return tuple(replace(entry, target=compact(entry.target)) for entry in history)
 
 
-def write_record(directory: Path, record: Target | Record) -> None:
-    """Writes a target or a record, durable on return. Raises OSError."""
+def write_record(directory: Path, record: Target | ComponentRecord) -> None:
+    """Durably writes a target or record. Raises OSError."""
     name = TARGET_FILE if isinstance(record, Target) else RECORD_FILE
     write_durably(directory / name, encode_record(record), private=True)
 
 
 def read_record(directory: Path, kind: type[T]) -> T | None:
-    """Reads a target or a record. None: there is none. Raises ValueError if it is damaged, and OSError."""
+    """Reads a target or record, or returns None if there is none. Raises ValueError if it is corrupt, or OSError."""
     file = directory / (TARGET_FILE if kind is Target else RECORD_FILE)
     try:
         return parse_record(file.read_bytes(), kind, file)
@@ -431,16 +444,16 @@ def read_record(directory: Path, kind: type[T]) -> T | None:
         return None
 
 
-def encode_record(record: Target | Record) -> bytes:
-    """Returns the content of the file of a target or a record."""
+def encode_record(record: Target | ComponentRecord) -> bytes:
+    """Encodes a target or record as JSON."""
     return json.dumps(asdict(record), indent=1).encode()
 
 
 def parse_record(content: bytes, kind: type[T], file: Path) -> T:
-    """Reads the content of a file. Raises ValueError, which names `file`, if it is damaged."""
+    """Parses a target or record. Raises ValueError if it is corrupt. `file` is used only in error messages."""
     table: Any = json.loads(content)
     if not isinstance(table, dict):
-        raise ValueError(f"{file} holds no record")
+        raise ValueError(f"{file} does not contain a JSON object")
     return from_table(kind, _without_unknown_fields(kind, table), f"{file}: ")
 
 
@@ -449,8 +462,8 @@ def _without_unknown_fields(hint: Any, value: Any) -> Any:
     kind, items, _ = split_annotation(hint)
     if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
         return {
-            name: _without_unknown_fields(declared, value[name])
-            for name, declared in get_type_hints(kind).items()
+            name: _without_unknown_fields(field_type, value[name])
+            for name, field_type in get_type_hints(kind).items()
             if name in value
         }
     if kind is tuple and isinstance(value, list):

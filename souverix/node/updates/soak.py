@@ -1,89 +1,102 @@
-"""Judges a component while its update soaks (docs/use/rollouts.md)."""
+"""Monitors a component's health while its update soaks (docs/use/rollouts.md).
+
+Invariant: only the time between two consecutive healthy inspections counts as soak time. Failures fill a leaky bucket:
+a failed inspection adds 1, a healthy one subtracts 0.1, and the soak fails at a threshold derived from `healthy_s`.
+
+Example: with `healthy_s` = 10, the threshold is 10. One outage of four failed inspections only extends the soak. A
+crash loop that fails every other inspection gains 0.9 per cycle, and soon fails the soak. The design is specific to
+Souverix.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from souverix.node.updates.comparison import why_irreversible_reason
+from souverix.node.updates.comparison import find_rollback_blocker
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import MAX_HISTORY, Measured, Target, Update
-from souverix.node.updates.states import State
+from souverix.node.updates.records import MAX_HISTORY, Measurement, Target, Update
+from souverix.node.updates.states import UpdateState
 
-SOAK_PAUSE_S = 5.0
-"""Longest pause between two inspections of a component that soaks."""
+SOAK_INTERVAL_S = 5.0
+"""Maximum interval between inspections during a soak."""
 
-RECHECK_PAUSE_S = 1.0
-"""Pause after an inspection that found a problem."""
+RECHECK_INTERVAL_S = 1.0
+"""Delay before the next inspection after a failed one."""
 
 MIN_FAILURES = 3
-"""Fewest inspections with a problem that are a failure."""
+"""Minimum number of failed inspections that fail a soak."""
 
-FORGIVEN = 0.1
-"""How much of a bad inspection a good one makes up for. So a component that crashes again and again fails, too."""
+FAILURE_DECAY = 0.1
+"""How much a healthy inspection reduces the failure count. It is small so that a crash loop also fails the soak."""
 
 MAX_UNSAVED_S = 60.0
-"""Most soak time that a restart loses. Each save is a write to the disk."""
+"""Maximum soak progress lost in a restart. Saving more often costs more disk writes."""
 
 
-class Watch:
-    """The inspections of one soak, since this process started or last changed the component. Times are monotonic."""
+class SoakMonitor:
+    """Tracks soak inspections since this process started or last changed the component. Times are monotonic."""
 
     def __init__(self, settings: ComponentSettings, now_s: float, *, is_up: bool = False) -> None:
-        """Unless the component `is_up`, it has its time to start, as after a reboot."""
+        """Unless the component `is_up`, failures are ignored while it starts, for at most `start_timeout_s`."""
         self._settings = settings
         #: When the next inspection is due.
         self.next_s = now_s
         self._starts_until_s = now_s if is_up else now_s + settings.start_timeout_s
-        #: When the last inspection was, if it was good.
+        #: The time of the last inspection, or None if it failed.
         self._good_s: float | None = None
         self._unsaved_s = 0.0
         self._failures = 0.0
 
     @property
     def is_well(self) -> bool:
-        """Whether the last inspection was good."""
+        """Whether the last inspection passed."""
         return self._good_s is not None
 
     @property
     def has_failed(self) -> bool:
-        """Whether the component had a problem for about `healthy_s`."""
-        return self._failures >= max(MIN_FAILURES, self._settings.healthy_s / RECHECK_PAUSE_S)
+        """Whether the component has been unhealthy for about `healthy_s`."""
+        return self._failures >= max(MIN_FAILURES, self._settings.healthy_s / RECHECK_INTERVAL_S)
 
     def note_problem(self, now_s: float) -> None:
-        """Notes a bad inspection. The time around it does not count as soaked."""
-        self._good_s, self.next_s = None, now_s + RECHECK_PAUSE_S
+        """Records a failed inspection. The adjacent intervals do not count as soak time."""
+        self._good_s, self.next_s = None, now_s + RECHECK_INTERVAL_S
         self._failures += now_s >= self._starts_until_s
 
     def note_well(self, update: Update, now_s: float) -> Update:
-        """Notes a good inspection. Returns the update as it should be on the disk."""
+        """Records a healthy inspection. Returns the update to persist, whose `soaked_s` advances in batches."""
         self._unsaved_s += 0.0 if self._good_s is None else now_s - self._good_s
         self._good_s = self._starts_until_s = now_s
-        self._failures = max(0.0, self._failures - FORGIVEN)
-        left_s = update.target.soak_s - update.soaked_s
-        pause_s = max(RECHECK_PAUSE_S, left_s - self._unsaved_s)
-        self.next_s = now_s + min(pause_s, SOAK_PAUSE_S, self._settings.inspect_interval_s)
-        if left_s <= 0 or self._unsaved_s < min(left_s, update.target.soak_s / 10, MAX_UNSAVED_S):
+        self._failures = max(0.0, self._failures - FAILURE_DECAY)
+        remaining_s = update.target.soak_s - update.soaked_s
+        delay_s = max(RECHECK_INTERVAL_S, remaining_s - self._unsaved_s)
+        self.next_s = now_s + min(delay_s, SOAK_INTERVAL_S, self._settings.inspect_interval_s)
+        if remaining_s <= 0 or self._unsaved_s < min(
+            remaining_s, update.target.soak_s / 10, MAX_UNSAVED_S
+        ):
             return update
         saved_s, self._unsaved_s = self._unsaved_s, 0.0
         return replace(update, soaked_s=update.soaked_s + saved_s)
 
 
-def is_replaced_by(soaking: Update, later: Update, measured: Measured | None) -> bool:
-    """Whether a soak has nothing left to watch, now that a later update has reached its state."""
-    if later.state is not State.COMMITTING:
-        is_for_good = later.state is State.STUCK and bool(later.irreversible_reason)
-        return is_for_good or later.state is State.SOAKING
+def is_replaced_by(soaking: Update, later: Update, measured: Measurement | None) -> bool:
+    """Returns whether `later`, in its current state, supersedes the soaking update."""
+    if later.state is not UpdateState.COMMITTING:
+        is_permanent = later.state is UpdateState.STUCK and bool(later.irreversible_reason)
+        return is_permanent or later.state is UpdateState.SOAKING
     with_any_labels = replace(soaking.target, labels=None)
-    is_in_force = soaking.changes_release or (measured and measured.fits(with_any_labels))
-    return later.changes_release or not is_in_force
+    is_active = soaking.changes_release or (measured and measured.fits(with_any_labels))
+    return later.changes_release or not is_active
 
 
-def with_way_back_of(soaking: Update, later: Update) -> Update:
-    """Returns an update that replaces a soak. If it soaks with the same release, it goes back to what was proved."""
+def inherit_rollback_target(soaking: Update, later: Update) -> Update:
+    """Returns `later`, which supersedes a soak, with the correct rollback target.
+
+    If `later` soaks the same release, that release is still unproven, so `later` inherits the earlier rollback target.
+    """
     if (
-        later.state is not State.SOAKING
+        later.state is not UpdateState.SOAKING
         or later.changes_release
-        or why_irreversible_reason(soaking)
+        or find_rollback_blocker(soaking)
     ):
         return later
     group = tuple(dict.fromkeys((*soaking.target.group, *later.target.group)))
@@ -98,12 +111,12 @@ def with_way_back_of(soaking: Update, later: Update) -> Update:
     )
 
 
-def standing_for(
-    soaking: Update | None, target: Target, measured: Measured | None
+def attach_soak_to_target(
+    soaking: Update | None, target: Target, measured: Measurement | None
 ) -> Update | None:
-    """Returns a soak as the update of a later target that wants what is in force, and so needs none of its own.
+    """Associates the soaking update with a later target that is already satisfied and needs no update of its own.
 
-    It is reported in that target's attempt, but stays in the group with which it has changed.
+    The soak is then reported under that target's rollout attempt, but remains in its original update group.
     """
     if soaking is None or measured is None or not measured.fits(target):
         return soaking

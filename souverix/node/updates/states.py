@@ -1,4 +1,4 @@
-"""The states of an update, and all transitions with their reasons."""
+"""The update state machine: its states, and every transition with its rationale."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from souverix.state_machine import Transition, Transitions
 
 
-class State(StrEnum):
+class UpdateState(StrEnum):
     """The states of an update, as in `souverix.v1.UpdateState`."""
 
     STAGING = "STAGING"
@@ -24,8 +24,8 @@ class State(StrEnum):
     UNDONE = "UNDONE"
 
 
-class Outcome(StrEnum):
-    """How the work of a state ended."""
+class StateOutcome(StrEnum):
+    """The result of the work done in one update state."""
 
     DONE = "done"
     DONE_SO_FAR = "done so far"
@@ -33,46 +33,60 @@ class Outcome(StrEnum):
     UNDONE = "undone"
 
 
-_S, _O = State, Outcome
+_S, _O = UpdateState, StateOutcome
 
-TRANSITIONS: Final[Transitions[State, Outcome]] = {
-    (_S.STAGING, _O.DONE): Transition(_S.APPLYING, "everything is prepared"),
-    (_S.STAGING, _O.FAILED): Transition(
-        _S.FAILED, "nothing was changed, so there is no way back to go"
-    ),
+TRANSITIONS: Final[Transitions[UpdateState, StateOutcome]] = {
+    (_S.STAGING, _O.DONE): Transition(_S.APPLYING, "the update is staged"),
+    (_S.STAGING, _O.FAILED): Transition(_S.FAILED, "nothing was changed, so no rollback is needed"),
     (_S.STAGING, _O.UNDONE): Transition(
-        _S.UNDONE, "others have undone it too often; it is tried again within an hour"
+        _S.UNDONE, "the change keeps being reverted on the node; retrying within an hour"
     ),
-    (_S.APPLYING, _O.DONE): Transition(_S.VERIFYING, "only a measurement proves that it works"),
-    (_S.APPLYING, _O.FAILED): Transition(_S.ROLLING_BACK, "it is not known how much was changed"),
-    (_S.VERIFYING, _O.DONE): Transition(_S.COMMITTING, "it was measured, and stayed healthy"),
-    (_S.VERIFYING, _O.FAILED): Transition(_S.ROLLING_BACK, "it did not come up, or not healthy"),
+    (_S.APPLYING, _O.DONE): Transition(
+        _S.VERIFYING, "an inspection must confirm that the update works"
+    ),
+    (_S.APPLYING, _O.FAILED): Transition(_S.ROLLING_BACK, "the component may be partially changed"),
+    (_S.VERIFYING, _O.DONE): Transition(
+        _S.COMMITTING, "the component matches its target and stayed healthy"
+    ),
+    (_S.VERIFYING, _O.FAILED): Transition(
+        _S.ROLLING_BACK, "the component did not start or is unhealthy"
+    ),
     (_S.VERIFYING, _O.DONE_SO_FAR): Transition(
-        _S.SOAKING, "its rollout has a soak time, or changes other components with it"
+        _S.SOAKING, "the rollout has a soak time, or updates several components together"
     ),
-    (_S.SOAKING, _O.DONE): Transition(_S.COMMITTING, "it stayed healthy for the soak time"),
+    (_S.SOAKING, _O.DONE): Transition(
+        _S.COMMITTING, "the component stayed healthy for the soak time"
+    ),
     (_S.SOAKING, _O.FAILED): Transition(
-        _S.ROLLING_BACK, "it has failed, or a component that changes with it"
+        _S.ROLLING_BACK, "the component or another member of its group failed"
     ),
     (_S.SOAKING, _O.UNDONE): Transition(
-        _S.UNDONE, "another update replaced it before its soak time was over"
+        _S.UNDONE, "superseded by another update before the soak finished"
     ),
-    (_S.COMMITTING, _O.DONE): Transition(_S.SUCCEEDED, "the way back is no longer needed"),
+    (_S.COMMITTING, _O.DONE): Transition(_S.SUCCEEDED, "the rollback target is no longer needed"),
     (_S.COMMITTING, _O.FAILED): Transition(
-        _S.SUCCEEDED, "it works; what is left over does no harm"
+        _S.SUCCEEDED, "the update works, and leftover files are harmless"
     ),
     (_S.ROLLING_BACK, _O.DONE): Transition(
-        _S.ROLLED_BACK, "the previous state was measured, and has not failed"
+        _S.ROLLED_BACK, "the previous state is restored, and is healthy or degraded"
     ),
-    (_S.ROLLING_BACK, _O.FAILED): Transition(_S.STUCK, "a person must look at the node"),
+    (_S.ROLLING_BACK, _O.FAILED): Transition(_S.STUCK, "the node needs manual intervention"),
 }
 
-#: The verb with which a state begins. In VERIFYING and SOAKING the component is only inspected.
+#: The updater verb that runs on entering each state. VERIFYING and SOAKING only inspect the component.
 VERBS = {
-    State.STAGING: "stage",
-    State.APPLYING: "apply",
-    State.COMMITTING: "commit",
-    State.ROLLING_BACK: "rollback",
+    UpdateState.STAGING: "stage",
+    UpdateState.APPLYING: "apply",
+    UpdateState.COMMITTING: "commit",
+    UpdateState.ROLLING_BACK: "rollback",
 }
 
-FINAL = frozenset({State.SUCCEEDED, State.ROLLED_BACK, State.FAILED, State.STUCK, State.UNDONE})
+FINAL_STATES = frozenset(
+    {
+        UpdateState.SUCCEEDED,
+        UpdateState.ROLLED_BACK,
+        UpdateState.FAILED,
+        UpdateState.STUCK,
+        UpdateState.UNDONE,
+    }
+)

@@ -1,4 +1,4 @@
-"""Calls an updater, and reads what it prints."""
+"""Runs an updater as a subprocess and parses its output."""
 
 from __future__ import annotations
 
@@ -19,97 +19,97 @@ from typing import IO, Final
 
 from souverix.node.logs import EventLog
 from souverix.node.updates.file_list import FileChecker, FileList
-from souverix.node.updates.records import Measured
+from souverix.node.updates.records import Measurement
 from souverix.trust.canonical_json import canonical_object
 
 EXIT_TEMPFAIL: Final = 75
-"""Exit code: not now, call the verb again. The value of EX_TEMPFAIL in sysexits.h."""
+"""Exit code for a temporary failure, after which the verb is retried. EX_TEMPFAIL in sysexits.h."""
 
-EXIT_REFUSED: Final = 77
-"""Exit code: refused for good. The value of EX_NOPERM in sysexits.h."""
+EXIT_REJECTED: Final = 77
+"""Exit code for a permanent rejection. EX_NOPERM in sysexits.h."""
 
 TIMED_OUT: Final = 256
-"""Instead of an exit code, which is smaller: the updater was killed, because it took too long."""
+"""Pseudo exit code, above all real ones, for an updater that was killed after a timeout."""
 
-_TEMPORARY: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ETXTBSY)
-"""Why a program cannot be started only now: too little memory, too many processes or files, or it is being written."""
+_TRANSIENT_ERRNOS: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ETXTBSY)
+"""Transient errors when starting a process: resource exhaustion, or an executable that is being written."""
 
 _MFD_CLOEXEC: Final = 1
 """From <sys/mman.h>."""
 
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
-END_TIMEOUT_S = 5.0
-"""Time that an updater has to end by itself when it is stopped."""
+TERMINATION_GRACE_S = 5.0
+"""Grace period between SIGTERM and SIGKILL."""
 
 RUN_VARIABLE = "SOUVERIX_RUN"
-"""Identifies a call in the environment of all processes that belong to it."""
+"""The environment variable that identifies all processes of one updater run."""
 
 POLL_S = 0.05
-"""Pause until killed processes are gone."""
+"""Polling interval while waiting for killed processes to exit."""
 
 MAX_OUTPUT_BYTES = 64 * 1024
-"""The end of the output that is read. Configurations come as files, so this is much."""
+"""Size of the output tail that is read. Configurations are passed as files, so this is ample."""
 
 MAX_STORED_OUTPUT_BYTES = 16 * 1024 * 1024
-"""Above this, earlier output is deleted, so that an updater that prints without end fills neither disk nor memory."""
+"""Output is truncated above this size, so that a runaway updater cannot fill the disk or memory."""
 
 OUTPUT_POLL_S = 1.0
-"""Pause between two checks of the size of the output."""
+"""Interval between checks of the output size."""
 
 OUTPUT_RETRY_S = 30.0
 """Delay after the output could not be truncated."""
 
-MAX_REASON = 500
-"""Longest reason, in characters."""
+MAX_REASON_CHARS = 500
+"""Maximum length of a reason, in characters."""
 
 MAX_VALUES = 64
-"""Most named values of a component. They travel in every report."""
+"""Maximum number of named values per component. They are included in every report."""
 
 MAX_CONFIG_BYTES = 256 * 1024
-"""Largest configuration file that is read. The agent accepts none that is larger."""
+"""Maximum size of a configuration file. The agent enforces the same limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallResult:
-    """How a call ended. `output` is the end of what the updater printed."""
+    """The exit code of an updater run, and the tail of its output."""
 
     exit_code: int
     output: str
 
     @property
     def reason(self) -> str:
-        """The last lines of the output, as one."""
+        """The last three output lines, joined into a one-line message."""
         lines = [line.strip() for line in self.output.splitlines() if line.strip()]
         lines = [line for line in lines if not line.startswith("release_directory=")]
-        tail = "; ".join(lines[-3:])[-MAX_REASON:]
+        tail = "; ".join(lines[-3:])[-MAX_REASON_CHARS:]
         if self.exit_code == TIMED_OUT:
-            return f"it took too long, and was stopped. {tail}".strip()
+            return f"timed out and was killed. {tail}".strip()
         return tail or f"exit code {self.exit_code}"
 
     @property
     def release_directory(self) -> Path | None:
-        """Where the release is unpacked, if `inspect` or `stage` has printed that."""
-        found = re.findall(r"^release_directory=(/.*)", self.output, re.MULTILINE)
-        return Path(found[0]) if found else None
+        """The directory of the unpacked release, if `inspect` or `stage` reported one."""
+        matches = re.findall(r"^release_directory=(/.*)", self.output, re.MULTILINE)
+        return Path(matches[0]) if matches else None
 
     @property
     def config_file(self) -> Path | None:
-        """Where the configuration is, if `inspect` has printed that."""
-        found = re.findall(r"^config_file=(/.*)", self.output, re.MULTILINE)
-        return Path(found[-1]) if found else None
+        """The path of the configuration file, if `inspect` reported one."""
+        matches = re.findall(r"^config_file=(/.*)", self.output, re.MULTILINE)
+        return Path(matches[-1]) if matches else None
 
 
-def failure_of(error: Exception) -> CallResult:
-    """Returns an error of this process as the result of a verb."""
+def error_to_result(error: Exception) -> CallResult:
+    """Converts an exception into a failed verb result, which is retryable for transient OS errors."""
     if not isinstance(error, OSError):
-        return CallResult(EXIT_REFUSED, str(error))
-    is_temporary = error.errno in (*_TEMPORARY, errno.ENOSPC, errno.EDQUOT)
+        return CallResult(EXIT_REJECTED, str(error))
+    is_temporary = error.errno in (*_TRANSIENT_ERRNOS, errno.ENOSPC, errno.EDQUOT)
     reason = f"{error.filename or 'a file'}: {error.strerror}"
-    return CallResult(EXIT_TEMPFAIL if is_temporary else EXIT_REFUSED, reason)
+    return CallResult(EXIT_TEMPFAIL if is_temporary else EXIT_REJECTED, reason)
 
 
-def call(
+def run_updater(
     program: Path,
     verb: str,
     environment: Mapping[str, str],
@@ -118,8 +118,17 @@ def call(
     *,
     in_memory: bool = False,
 ) -> CallResult:
-    """Runs the updater in `directory` and waits for its end. What it started ends with it, if it takes too long or if
-    this process is stopped. With `in_memory`, what it prints never gets to the disk.
+    """Runs an updater and waits for it to exit.
+
+    The updater's whole process group is terminated on timeout, or if this process is stopped.
+
+    Args:
+        program: The updater or hook to run.
+        verb: The only command-line argument.
+        environment: Variables to add to this process's environment.
+        directory: The working directory.
+        timeout_s: Seconds after which the updater is killed and the result is `TIMED_OUT`.
+        in_memory: Whether to buffer the output in memory, so that secrets in it never reach the disk.
     """
     with _output_file(in_memory=in_memory) as output:
         try:
@@ -133,35 +142,39 @@ def call(
                 start_new_session=True,
             )
         except OSError as error:
-            reason = f"{program} cannot be run: {error.strerror}"
-            return CallResult(EXIT_TEMPFAIL if error.errno in _TEMPORARY else EXIT_REFUSED, reason)
-        exit_code, end_s = TIMED_OUT, time.monotonic() + timeout_s
+            reason = f"failed to run {program}: {error.strerror}"
+            return CallResult(
+                EXIT_TEMPFAIL if error.errno in _TRANSIENT_ERRNOS else EXIT_REJECTED, reason
+            )
+        exit_code, deadline_s = TIMED_OUT, time.monotonic() + timeout_s
         try:
-            while exit_code == TIMED_OUT and time.monotonic() < end_s:
+            while exit_code == TIMED_OUT and time.monotonic() < deadline_s:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     exit_code = process.wait(min(timeout_s, OUTPUT_POLL_S))
                 _trim(output.fileno())
         finally:
-            _end(process)
+            _terminate(process)
         output.seek(max(0, output.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
         return CallResult(exit_code, output.read().decode(errors="replace"))
 
 
 @contextlib.contextmanager
 def _output_file(*, in_memory: bool) -> Iterator[IO[bytes]]:
-    """Yields a file without a name. If a daemon keeps it open afterwards, a thread keeps it small.
+    """Yields an anonymous output file. If a daemon keeps the file open afterwards, a thread keeps truncating it.
 
-    A pipe would kill that daemon when this process ends.
+    A pipe would kill such a daemon with SIGPIPE when this process exits.
     """
     with _memory_file() if in_memory else TemporaryFile() as output:
-        # This lock lasts until all have closed the file who have inherited it.
+        # The lock is held until every process that inherited the file has closed it.
         fcntl.flock(output, fcntl.LOCK_SH)
         yield output
-        own = os.open(f"/proc/self/fd/{output.fileno()}", os.O_WRONLY)
-    if _has_writer(own):
-        threading.Thread(target=_keep_trimming, args=(own,), name="output", daemon=True).start()
+        descriptor = os.open(f"/proc/self/fd/{output.fileno()}", os.O_WRONLY)
+    if _has_writer(descriptor):
+        threading.Thread(
+            target=_keep_trimming, args=(descriptor,), name="output", daemon=True
+        ).start()
     else:
-        os.close(own)
+        os.close(descriptor)
 
 
 def _memory_file() -> IO[bytes]:
@@ -199,59 +212,61 @@ def _keep_trimming(descriptor: int) -> None:
 
 def _trim(descriptor: int) -> None:
     if os.fstat(descriptor).st_blocks * 512 > MAX_STORED_OUTPUT_BYTES:
-        os.ftruncate(descriptor, 0)  # Programs go on writing at their place.
+        os.ftruncate(descriptor, 0)  # Writers keep their offsets, so the file becomes sparse.
 
 
-def kill_orphans(run: str) -> None:
-    """Kills what is left of a call whose caller was killed: every process with this `SOUVERIX_RUN` in its environment.
+def kill_orphans(run_id: str) -> None:
+    """Kills the orphans of an interrupted updater run: all processes with this `SOUVERIX_RUN` in their environment.
 
-    Otherwise two calls of one updater could write the same files.
+    Otherwise two runs of the same updater could write the same files concurrently.
     """
-    marker = f"{RUN_VARIABLE}={run}".encode()
-    while left := [pid for pid in _process_ids() if marker in _environment_of(pid)]:
-        for pid in left:
+    marker = f"{RUN_VARIABLE}={run_id}".encode()
+    while orphans := [pid for pid in _process_ids() if marker in _read_environment(pid)]:
+        for pid in orphans:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(POLL_S)
 
 
 def _process_ids() -> list[int]:
-    return [int(each.name) for each in Path("/proc").iterdir() if each.name.isdecimal()]
+    return [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal()]
 
 
-def _environment_of(pid: int) -> list[bytes]:
+def _read_environment(pid: int) -> list[bytes]:
     try:
         return Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-    except OSError:  # It has ended, or belongs to another user.
+    except OSError:  # The process has exited, or belongs to another user.
         return []
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """Ends a running updater and what it started, if necessary by force. What a finished one left running goes on."""
+def _terminate(process: subprocess.Popen[bytes]) -> None:
+    """Terminates a running updater's process group. If the updater has already exited, its daemons keep running."""
     if process.poll() is not None:
         return
-    deadline_s = time.monotonic() + END_TIMEOUT_S
-    with contextlib.suppress(ProcessLookupError):  # All have ended.
+    deadline_s = time.monotonic() + TERMINATION_GRACE_S
+    with contextlib.suppress(ProcessLookupError):  # All processes have exited.
         os.killpg(process.pid, signal.SIGTERM)
         while time.monotonic() < deadline_s:
             time.sleep(POLL_S)
-            process.poll()  # A process that has ended exists until then.
+            process.poll()  # Reap the updater, because a zombie keeps the process group alive.
             os.killpg(process.pid, 0)
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()
 
 
-def measured_in(output: str, checker: FileChecker, mask: Callable[[str], str] = str) -> Measured:
-    """What `inspect` printed. Lines that are not of the form `name=value` are ignored.
+def parse_inspection(
+    output: str, checker: FileChecker, mask: Callable[[str], str] = str
+) -> Measurement:
+    """Parses the output of `inspect`. Lines that are not of the form `name=value` are ignored.
 
-    `mask` takes secrets out of free text before that is shortened, because a part of one is not recognised.
+    `mask` redacts secrets from free text. It runs before truncation, because a partial secret would not be recognized.
 
-    A component with a damaged configuration has failed, and has none. So it gets the declared one again. Raises
-    ValueError if the configuration or the list of files cannot be read.
+    A component with a corrupt configuration is reported as failed and unconfigured, so that the desired configuration
+    is applied again. Raises ValueError if the configuration or the file list cannot be read.
     """
     fields = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
     values = {
-        name.removeprefix("value."): mask(value)[:MAX_REASON]
+        name.removeprefix("value."): mask(value)[:MAX_REASON_CHARS]
         for name, value in fields.items()
         if name.startswith("value.")
     }
@@ -261,32 +276,32 @@ def measured_in(output: str, checker: FileChecker, mask: Callable[[str], str] = 
     if damage and fields.get("file_changes") == "allowed":
         digest, damage = "", ""
     damage = damage or mask(fields.get("damage", "").strip())
-    measured = Measured(
-        version=fields.get("version", "").strip()[:MAX_REASON],
+    measured = Measurement(
+        version=fields.get("version", "").strip()[:MAX_REASON_CHARS],
         digest=digest if _DIGEST.fullmatch(digest) and not damage else "",
-        damage=damage[-MAX_REASON:],
+        damage=damage[-MAX_REASON_CHARS:],
         is_adoptable=digest == "unknown",
         health=fields.get("health", "").strip(),
-        reason=mask(fields.get("reason", "").strip())[:MAX_REASON],
+        reason=mask(fields.get("reason", "").strip())[:MAX_REASON_CHARS],
         values=dict(sorted(values.items())[:MAX_VALUES]),
     )
     config_file = fields.get("config_file", "")
-    data = _content(Path(config_file)) if config_file else None
+    data = _read_config_file(Path(config_file)) if config_file else None
     if data is None:
         return measured
     try:
         if len(data) > MAX_CONFIG_BYTES:
-            raise ValueError(f"it is larger than {MAX_CONFIG_BYTES} bytes")
+            raise ValueError(f"the file is larger than {MAX_CONFIG_BYTES} bytes")
         return replace(measured, config=canonical_object(data))
     except ValueError as error:
-        return replace(measured, health="failed", reason=mask(f"{config_file} is damaged: {error}"))
+        return replace(measured, health="failed", reason=mask(f"{config_file} is corrupt: {error}"))
 
 
-def _content(file: Path) -> bytes | None:
-    """The content of a file, of a large one only the beginning; None if there is no file."""
+def _read_config_file(file: Path) -> bytes | None:
+    """Reads up to `MAX_CONFIG_BYTES` + 1 bytes of a file, or returns None if it does not exist."""
     try:
-        with file.open("rb") as opened:
-            return opened.read(MAX_CONFIG_BYTES + 1)
+        with file.open("rb") as stream:
+            return stream.read(MAX_CONFIG_BYTES + 1)
     except FileNotFoundError:
         return None
     except OSError as error:

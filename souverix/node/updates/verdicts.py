@@ -1,17 +1,17 @@
-"""What the updating process asks its verifier, and what it learns. Both exchange these as JSON.
+"""The JSON request and response exchanged between the updater service and its verifier subprocess.
 
-After an upgrade of the agent, the verifier is newer than the running service. So an answer must never get a new field.
+After an agent upgrade, the verifier is newer than the running service, so the response must never gain new fields.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from souverix.node.updates.records import Grade, PinsInForce, Release, Target
+from souverix.node.updates.records import EffectivePins, Grade, Release, Target
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Proof:
+class ReleaseProof:
     """A release that the node has verified."""
 
     version: str
@@ -21,14 +21,14 @@ class Proof:
     image_id: str = ""
     grade: Grade = Grade.NONE
     signer: str = ""
-    #: Names the signer's key. The grade holds while that key is pinned.
+    #: The digest of the signer's key. The grade is valid only while that key is pinned.
     key_digest: str = ""
-    #: 0: the grade has none.
+    #: The release counter, or 0 if the grade has no counter.
     counter: int = 0
 
     @classmethod
-    def of(cls, target: Target) -> Proof:
-        """Returns what names the release of a target."""
+    def of(cls, target: Target) -> ReleaseProof:
+        """Returns an ungraded proof that identifies the target's release."""
         release = target.release or Release()
         return cls(
             version=target.version,
@@ -39,40 +39,40 @@ class Proof:
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """Equal for proofs of the same release."""
+        """The fields that identify the release."""
         return self.version, self.payload, self.digest, self.image_id
 
     def is_about(self, target: Target) -> bool:
-        """Returns whether a target names this release."""
-        return self.identity == Proof.of(target).identity
+        """Returns whether `target` refers to this release."""
+        return self.identity == ReleaseProof.of(target).identity
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Question:
-    """Which pins are in force for a component, and may it get a target?"""
+class VerifierRequest:
+    """Asks the verifier for a component's effective pins and, optionally, to verify a target."""
 
     component: str
-    #: The text of the owner's file.
+    #: The content of the owner's pins file.
     pins: str
-    #: The successions that the node has followed before, and those that its controller has sent.
+    #: The key successions that the node has already accepted, and those offered by its controller.
     accepted: tuple[str, ...] = ()
     offered: tuple[str, ...] = ()
-    #: None: only the pins are asked for.
+    #: If None, only the pins are evaluated.
     target: Target | None = None
     highest_counter: int = 0
-    #: The releases that have run lately.
-    recent: tuple[Proof, ...] = ()
+    #: The releases that have run recently.
+    recent: tuple[ReleaseProof, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
-    """The answer. Without `proof`, a pinned component must not get the target."""
+class VerifierResponse:
+    """The verifier's response. Without `proof`, the target must not be installed on a pinned component."""
 
-    pins: PinsInForce
-    #: The successions that lead from the owner's file to the pins in force.
+    pins: EffectivePins
+    #: The key successions that lead from the owner's pins file to the effective pins.
     followed: tuple[str, ...] = ()
-    #: Name the keys that are pinned for the component.
+    #: The digests of the keys that are pinned for the component.
     key_digests: tuple[str, ...] = ()
-    proof: Proof | None = None
-    #: Why there is no proof.
+    proof: ReleaseProof | None = None
+    #: Why the release was rejected.
     refusal: str = ""

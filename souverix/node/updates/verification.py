@@ -1,7 +1,14 @@
-"""Lets an updater know only of releases that the node's pinned signers have signed (docs/security/supply-chain.md).
+"""Ensures that updaters receive only releases signed by the node's pinned signers (docs/security/supply-chain.md).
 
-The agent can forge the target, and also the record of an update in progress. So what was verified is written down where
-only the updating process can write, and each verb is compared with that. `verifier` checks the signatures.
+Invariant: a pinned component's updater is told to activate a version only if this process admitted and staged that
+exact release, or measured that version before the update. A compromised agent can forge both the target and the update
+record, so admitted releases are recorded in a ledger that only the updater service can write, and every verb is checked
+against it.
+
+Example: the agent forges a record that shows an unsigned version 9.9 as APPLYING, to skip verification. The ledger has
+no staged entry for 9.9, so `apply` runs without a version and the installed release remains active.
+
+`verifier` checks the signatures. The design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -23,81 +30,81 @@ from souverix.node.updates.pin_files import (
     OFFERED_FILE,
     VERIFICATION_DIRECTORY,
     encode_successions,
+    find_unsafe_permissions,
     parse_successions,
-    why_unprotected,
 )
 from souverix.node.updates.records import (
+    EffectivePins,
     Grade,
-    Measured,
-    PinsInForce,
-    Refusal,
+    Measurement,
     Release,
+    ReleaseRejection,
     Target,
     Update,
     Verification,
 )
-from souverix.node.updates.states import State
-from souverix.node.updates.updater import MAX_REASON
-from souverix.node.updates.verdicts import Answer, Proof, Question
+from souverix.node.updates.states import UpdateState
+from souverix.node.updates.updater import MAX_REASON_CHARS
+from souverix.node.updates.verdicts import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.settings.declaration import from_table
 from souverix.trust.durable_files import write_durably
 
 MAX_RECENT = 3
-"""How many releases count as run lately: the one in force, and two before it."""
+"""Number of releases that count as recently run: the active release and two predecessors."""
 
 VERIFY_TIMEOUT_S = 120.0
-"""How long the verifier may take. It needs a fraction of a second, but a small machine may be busy."""
+"""Verifier timeout. Verification takes a fraction of a second, but a small machine may be heavily loaded."""
 
 RETRY_S = 30.0
-"""Pause after the verifier has failed."""
+"""Delay before retrying after a verifier failure."""
 
 _VERIFIER = (sys.executable, "-P", "-m", "souverix.node.updates.verifier")
 
 
-class ReleaseRefused(Exception):
-    """The release must not be installed. The text says why."""
+class ReleaseRejected(Exception):
+    """The release must not be installed."""
 
 
-class VerifyLater(Exception):
-    """Nothing can be decided now. The text says why."""
+class VerificationUnavailable(Exception):
+    """Verification failed temporarily and should be retried."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Change:
+class _PendingChange:
     """The update in progress."""
 
-    #: Of the grade NONE if the component had no pins when it was staged.
-    proof: Proof
-    #: What this process measured before, for the way back.
+    #: Has grade NONE if the component was not pinned when the release was staged.
+    proof: ReleaseProof
+    #: The rollback target, as measured by this process before the update.
     previous_version: str = ""
     previous_digest: str = ""
-    #: True: `stage` has succeeded. Before that, `apply` would put in force whatever the updater has.
+    #: Whether `stage` has succeeded. Until then, `apply` could activate an unverified release.
     is_staged: bool = False
-    #: True: the updater was told to put it in force, and not to take it back.
+    #: Whether the updater was told to activate the release, and has not been told to roll it back.
     is_applied: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Ledger:
-    """What has run."""
+    """The trusted history of the releases that have run on this node."""
 
     highest_counter: int = 0
-    #: The newest first.
-    recent: tuple[Proof, ...] = ()
-    change: _Change | None = None
+    #: Newest first.
+    recent: tuple[ReleaseProof, ...] = ()
+    change: _PendingChange | None = None
 
     def settled(self) -> _Ledger:
-        """Returns the ledger after the end of the update. A release that was taken back has not run."""
+        """Returns the ledger with the current update finalized. A rolled-back release does not count as having run."""
         if not (self.change and self.change.is_applied) or self.change.proof.grade is Grade.NONE:
             return replace(self, change=None)
         proof = self.change.proof
-        others = (each for each in self.recent if each.identity != proof.identity)
+        others = (other for other in self.recent if other.identity != proof.identity)
         highest = max(self.highest_counter, proof.counter)
         return _Ledger(highest_counter=highest, recent=(proof, *others)[:MAX_RECENT])
 
 
 class ReleaseGate:
-    """Verifies the releases of one component. Without pins for it, everything passes."""
+    """Verifies the releases of one component. Admits every release if the component is not pinned."""
 
     def __init__(
         self,
@@ -107,48 +114,48 @@ class ReleaseGate:
         work_dir: Path,
         reported: Verification | None,
     ) -> None:
-        """`reported` is the last report before this process started."""
+        """`reported` is the last verification status from before this process started."""
         self._component = component
-        #: True: any pins apply to it, also those that do not name it.
+        #: If true, the component counts as pinned whenever the node has pins, even if they do not list it.
         self.is_application = False
         self._pins_file = pins_file
         self._agent_files = AgentFiles(state_dir)
         self._is_service = work_dir != state_dir
-        # Not in the component's work directory: the agent can have that erased.
+        # Outside the component's work directory, which the agent can cause to be erased.
         self._directory = work_dir / VERIFICATION_DIRECTORY
         self._accepted_file = self._directory / "successions"
         self._ledger_file = self._directory / f"{component}.json"
         self._ledger = _Ledger()
-        self._pins = PinsInForce()
+        self._pins = EffectivePins()
         self._key_digests: tuple[str, ...] = ()
-        #: The last release that was refused, until one is accepted.
-        self.refusal: Refusal | None = reported.refusal if reported else None
+        #: The latest rejection, cleared when a release is accepted.
+        self.refusal: ReleaseRejection | None = reported.refusal if reported else None
         self._versions: object = None
-        #: When to try again after the verifier has failed.
+        #: When to retry after a verifier failure.
         self._retry_s = math.inf
-        #: `inputs_of` the last target that was found installed.
+        #: The input digest of the last already-installed target that was verified.
         self._recognised = ""
 
     @property
     def is_pinned(self) -> bool:
-        """Whether the component gets verified releases only."""
+        """Whether the component accepts only verified releases."""
         return self._pins.is_pinned
 
     def refresh(self) -> bool:
-        """Finds out which pins are in force, if one of their files has changed. Returns whether they are others now."""
-        before, versions = self._pins, self._file_versions()
+        """Reloads the effective pins if any pin file has changed. Returns whether the pins changed."""
+        previous_pins, versions = self._pins, self._file_versions()
         if versions != self._versions or time.monotonic() > self._retry_s:
             self._versions, self._retry_s = versions, math.inf
             try:
                 self._ask(None)
-            except VerifyLater as error:
-                is_pinned = before.is_pinned or not before.name
-                self._pins = replace(before, is_pinned=is_pinned, problem=str(error))
+            except VerificationUnavailable as error:
+                is_pinned = previous_pins.is_pinned or not previous_pins.name
+                self._pins = replace(previous_pins, is_pinned=is_pinned, problem=str(error))
                 self._retry_s = time.monotonic() + RETRY_S
-        return self._pins != before
+        return self._pins != previous_pins
 
     def inputs_of(self, target: Target) -> str:
-        """Returns a digest of what decides about a target. If it changes, a refused target is verified again."""
+        """Returns a digest of a target's verification inputs. A rejected target is verified again when it changes."""
         irreversible = sorted(target.irreversible_versions)
         inputs = (target.version, target.release, irreversible, self._pins, self._versions)
         return hashlib.sha256(ascii(inputs).encode()).hexdigest()
@@ -157,17 +164,26 @@ class ReleaseGate:
         self,
         update: Update,
         desired: Target,
-        measure: Callable[[], Measured | None],
+        measure: Callable[[], Measurement | None],
         *,
         is_soaking: bool = False,
     ) -> Target:
-        """Returns what the updater may be told for an update's next verb: without a version, it keeps what it runs.
+        """Returns the target to pass to the updater for an update's next verb.
 
-        While an earlier update `is_soaking`, its way back stays until another release is admitted.
+        A release that was not admitted is stripped from the target, so that the updater keeps the installed version.
 
-        Raises ReleaseRefused and VerifyLater while staging, and OSError.
+        Args:
+            update: The update in progress, from the untrusted record.
+            desired: The update's target, or its rollback target during a rollback.
+            measure: Inspects the component, to establish a trusted rollback target.
+            is_soaking: Whether an earlier update is soaking. Its rollback target is kept until a release is admitted.
+
+        Raises:
+            ReleaseRejected: While staging, if the release fails verification.
+            VerificationUnavailable: While staging, if verification should be retried.
+            OSError: If the ledger cannot be written.
         """
-        if update.state is State.STAGING:
+        if update.state is UpdateState.STAGING:
             if not is_soaking:
                 self.finish()
             if desired.version:
@@ -177,7 +193,7 @@ class ReleaseGate:
         change = self._ledger.change
         if change is None:
             return _without_release(desired)
-        if update.state is State.ROLLING_BACK:
+        if update.state is UpdateState.ROLLING_BACK:
             return self._way_back(desired, change)
         if not (change.is_staged and change.proof.is_about(desired)):
             return _without_release(desired)
@@ -185,12 +201,12 @@ class ReleaseGate:
         return _with_required_content(desired)
 
     def note_staged(self) -> None:
-        """Notes that the updater has staged what was admitted. Raises OSError."""
+        """Records that the updater has staged the admitted release. Raises OSError."""
         if change := self._ledger.change:
             self._write(replace(self._ledger, change=replace(change, is_staged=True)))
 
     def trusted(self, update: Update | None, desired: Target) -> Update | None:
-        """Returns an update with the digest for its way back as this process measured it, not as the record says."""
+        """Returns the update with its rollback digest taken from the ledger instead of the untrusted record."""
         if update is None or not self._pins.is_pinned:
             return update
         change = self._ledger.change
@@ -199,13 +215,13 @@ class ReleaseGate:
         )
 
     def is_signed(self, target: Target) -> bool:
-        """Returns whether the updater may see the content of a target outside of an update."""
-        with contextlib.suppress(VerifyLater):
+        """Returns whether the target is verified or needs no verification, so that the updater may read its payload."""
+        with contextlib.suppress(VerificationUnavailable):
             return not self._pins.is_pinned or self._ask(target).proof is not None
         return False
 
-    def recognise(self, target: Target, measured: Measured | None) -> None:
-        """Verifies a file that is installed already, because pins or signatures can come later. Raises OSError."""
+    def recognise(self, target: Target, measured: Measurement | None) -> None:
+        """Verifies an already installed file, because pins or signatures can arrive later. Raises OSError."""
         is_installed = measured is not None and (measured.version, measured.digest) == (
             target.version,
             target.payload,
@@ -214,18 +230,18 @@ class ReleaseGate:
             self._pins.is_pinned and target.payload and is_installed
         ) or self._recognised == self.inputs_of(target):
             return
-        with contextlib.suppress(VerifyLater):
+        with contextlib.suppress(VerificationUnavailable):
             proof, self._recognised = self._ask(target).proof, self.inputs_of(target)
             if proof is not None and not proof.image_id:
-                change = _Change(proof=proof, is_applied=True)
+                change = _PendingChange(proof=proof, is_applied=True)
                 self._write(replace(self._ledger.settled(), change=change).settled())
 
     def finish(self) -> None:
-        """Notes that the update has ended. Raises OSError."""
+        """Records that the update has finished. Raises OSError."""
         self._write(self._ledger.settled())
 
-    def report(self, measured: Measured | None) -> Verification:
-        """Returns what the node has proved of a component that was measured so."""
+    def report(self, measured: Measurement | None) -> Verification:
+        """Returns the verification status of the measured release."""
         ledger = self._ledger.settled()
         if not self._pins.is_pinned:
             return Verification(pins=self._pins)
@@ -235,9 +251,9 @@ class ReleaseGate:
         if measured is None or self._pins.problem:
             return replace(report, grade=Grade.UNSPECIFIED)
         proofs = [
-            each
-            for each in ledger.recent
-            if each.version == measured.version and each.key_digest in self._key_digests
+            proof
+            for proof in ledger.recent
+            if proof.version == measured.version and proof.key_digest in self._key_digests
         ]
         for proof in proofs:
             if measured.digest == (proof.image_id or proof.payload):
@@ -249,70 +265,74 @@ class ReleaseGate:
         )
 
     def _begin(
-        self, update: Update, desired: Target, measure: Callable[[], Measured | None]
+        self, update: Update, desired: Target, measure: Callable[[], Measurement | None]
     ) -> Target:
-        answer = self._ask(desired)
-        if not answer.pins.is_pinned:
-            # If pins come before its end, the update still needs its version and its way back.
-            change = _Change(
-                proof=Proof.of(desired),
+        response = self._ask(desired)
+        if not response.pins.is_pinned:
+            # Record the change anyway, so that the update can still apply or roll back if pins are added meanwhile.
+            change = _PendingChange(
+                proof=ReleaseProof.of(desired),
                 previous_version=update.previous.version,
                 previous_digest=update.previous_digest,
             )
             self._write(replace(self._ledger.settled(), change=change))
             return desired
-        if answer.proof is None:
-            reason = answer.refusal or f"the pins are unusable: {answer.pins.problem}"
-            raise ReleaseRefused(reason[:MAX_REASON])
+        if response.proof is None:
+            reason = response.refusal or f"failed to load the signer pins: {response.pins.problem}"
+            raise ReleaseRejected(reason[:MAX_REASON_CHARS])
         measured = measure()
         if measured is None:
-            raise VerifyLater("the component cannot be inspected, so its way back is not known")
-        change = _Change(
-            proof=answer.proof, previous_version=measured.version, previous_digest=measured.digest
+            raise VerificationUnavailable(
+                "failed to inspect the component, so the rollback target is unknown"
+            )
+        change = _PendingChange(
+            proof=response.proof, previous_version=measured.version, previous_digest=measured.digest
         )
         self._write(replace(self._ledger.settled(), change=change))
         self.refusal = None
         return _with_required_content(desired)
 
-    def _way_back(self, desired: Target, change: _Change) -> Target:
-        """Admits the version from before the update, and only the content that ran as this version."""
-        if desired.is_removal and not change.previous_version:  # Its first release has not run.
+    def _way_back(self, desired: Target, change: _PendingChange) -> Target:
+        """Admits a rollback only to the previous version, and only with the payload that previously ran."""
+        # The first installation is being undone.
+        if desired.is_removal and not change.previous_version:
             self._write(replace(self._ledger, change=replace(change, is_applied=False)))
         if not desired.version or desired.version != change.previous_version:
             return _without_release(desired)
         self._write(replace(self._ledger, change=replace(change, is_applied=False)))
-        is_proved = any(each.is_about(desired) for each in self._ledger.recent)
+        is_verified = any(proof.is_about(desired) for proof in self._ledger.recent)
         if change.previous_digest:
-            # A manifest that nobody has signed can name the same image id with other layers.
-            is_whole = is_proved or not desired.image_id
-            has_run = is_whole and desired.installed_digest == change.previous_digest
+            # An unsigned manifest could list different layers for the same image ID.
+            is_content_trusted = is_verified or not desired.image_id
+            has_run = is_content_trusted and desired.installed_digest == change.previous_digest
         else:
-            has_run = is_proved
-        known = desired if has_run else replace(desired, payload="", release=None)
-        return _with_required_content(known)
+            has_run = is_verified
+        trusted_target = desired if has_run else replace(desired, payload="", release=None)
+        return _with_required_content(trusted_target)
 
-    def _ask(self, target: Target | None) -> Answer:
-        """Brings the pins in force up to date, and verifies a target. Raises VerifyLater."""
+    def _ask(self, target: Target | None) -> VerifierResponse:
+        """Refreshes the effective pins and verifies `target`, if given. Raises `VerificationUnavailable`."""
         try:
-            answer = self._answer(target)
+            response = self._answer(target)
         except (OSError, ValueError) as error:
-            answer = Answer(pins=PinsInForce(is_pinned=True, problem=str(error)))
-        self._pins = replace(answer.pins, problem=answer.pins.problem[:MAX_REASON])
-        self._key_digests = answer.key_digests
-        return answer
+            response = VerifierResponse(pins=EffectivePins(is_pinned=True, problem=str(error)))
+        self._pins = replace(response.pins, problem=response.pins.problem[:MAX_REASON_CHARS])
+        self._key_digests = response.key_digests
+        return response
 
-    def _answer(self, target: Target | None) -> Answer:
-        """Raises OSError and ValueError if the pins or the ledger are unusable, and VerifyLater."""
+    def _answer(self, target: Target | None) -> VerifierResponse:
+        """Queries the verifier. Raises `VerificationUnavailable`, or OSError or ValueError for bad pins or ledger."""
         file = self._pins_file
-        if file is None or _version_of(file) is None:
-            with contextlib.suppress(OSError, ValueError):  # The counters stay for later pins.
+        if file is None or _file_version(file) is None:
+            # Keep the counters in case pins are added later.
+            with contextlib.suppress(OSError, ValueError):
                 self._read_own_files()
-            return Answer(pins=PinsInForce())
+            return VerifierResponse(pins=EffectivePins())
         accepted = self._read_own_files()
-        if self._is_service and (problem := why_unprotected(file, os.geteuid())):
+        if self._is_service and (problem := find_unsafe_permissions(file, os.geteuid())):
             raise ValueError(problem)
         ledger = self._ledger.settled()
-        question = Question(
+        request = VerifierRequest(
             component=self._component,
             pins=file.read_text("utf-8"),
             accepted=accepted,
@@ -321,16 +341,20 @@ class ReleaseGate:
             highest_counter=ledger.highest_counter,
             recent=ledger.recent,
         )
-        answer = _run_verifier(question)
-        if new := [each for each in answer.followed if each not in accepted]:
+        response = _run_verifier(request)
+        if new_successions := [
+            succession for succession in response.followed if succession not in accepted
+        ]:
             try:
-                self._store(self._accepted_file, encode_successions((*accepted, *new)))
+                self._store(self._accepted_file, encode_successions((*accepted, *new_successions)))
             except OSError as error:
-                raise VerifyLater(f"a succession cannot be stored: {error.strerror}") from error
-        if self.is_application and not answer.pins.is_pinned:
+                raise VerificationUnavailable(
+                    f"failed to store a key succession: {error.strerror}"
+                ) from error
+        if self.is_application and not response.pins.is_pinned:
             refusal = f"no signer is pinned for {self._component}"
-            return replace(answer, pins=replace(answer.pins, is_pinned=True), refusal=refusal)
-        return answer
+            return replace(response, pins=replace(response.pins, is_pinned=True), refusal=refusal)
+        return response
 
     def _read_own_files(self) -> tuple[str, ...]:
         """Loads the ledger, and returns the accepted successions. Raises OSError and ValueError."""
@@ -343,7 +367,7 @@ class ReleaseGate:
             with contextlib.suppress(FileNotFoundError):
                 accepted = parse_successions(self._accepted_file.read_bytes())
         except (ValueError, TypeError) as error:
-            raise ValueError(f"a file in {self._directory} is damaged: {error}") from error
+            raise ValueError(f"a file in {self._directory} is corrupt: {error}") from error
         return accepted
 
     def _offered(self) -> tuple[str, ...]:
@@ -356,7 +380,7 @@ class ReleaseGate:
             return ()
         files = (self._pins_file, self._pins_file.resolve(), self._agent_files.path / OFFERED_FILE)
         try:
-            return [_version_of(each) for each in (*files, self._accepted_file)]
+            return [_file_version(path) for path in (*files, self._accepted_file)]
         except OSError as error:
             return error.errno
 
@@ -370,29 +394,29 @@ class ReleaseGate:
         write_durably(file, content, private=True)
 
 
-def _run_verifier(question: Question) -> Answer:
-    """Raises VerifyLater."""
+def _run_verifier(request: VerifierRequest) -> VerifierResponse:
+    """Runs the verifier subprocess. Raises `VerificationUnavailable` if it fails."""
     try:
-        ended = subprocess.run(
+        result = subprocess.run(
             _VERIFIER,
-            input=json.dumps(asdict(question)).encode(),
+            input=json.dumps(asdict(request)).encode(),
             capture_output=True,
             timeout=VERIFY_TIMEOUT_S,
             check=False,
         )
-        if ended.returncode != 0:
-            last_line = ended.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            raise ValueError(last_line[:MAX_REASON] or f"exit code {ended.returncode}")
-        return from_table(Answer, json.loads(ended.stdout))
+        if result.returncode != 0:
+            last_line = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            raise ValueError(last_line[:MAX_REASON_CHARS] or f"exit code {result.returncode}")
+        return from_table(VerifierResponse, json.loads(result.stdout))
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
-        raise VerifyLater(f"the verifier has failed: {error}") from error
+        raise VerificationUnavailable(f"the release verifier failed: {error}") from error
 
 
-def _version_of(file: Path) -> tuple[int, int] | None:
+def _file_version(file: Path) -> tuple[int, int] | None:
     """Returns a value that changes with a file's content, owner or mode; None if there is no file. Raises OSError."""
     with contextlib.suppress(FileNotFoundError):
-        found = file.lstat()
-        return found.st_ino, found.st_ctime_ns
+        status = file.lstat()
+        return status.st_ino, status.st_ctime_ns
     return None
 
 

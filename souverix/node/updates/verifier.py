@@ -1,7 +1,7 @@
-"""`python -P -m souverix.node.updates.verifier`: verifies pins and a release, and ends.
+"""`python -P -m souverix.node.updates.verifier`: verifies the signer pins and a release, then exits.
 
-It reads a `Question` in JSON from standard input, and prints an `Answer`. It is a process of its own, because the
-updating process would otherwise keep the libraries for signatures in its memory. It writes no file and reads no clock.
+Reads a JSON `VerifierRequest` from standard input and prints a `VerifierResponse`. Runs as a separate process so that the updater
+service does not keep the cryptography libraries in memory. Writes no files and reads no clock.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from souverix.node.updates.records import Grade, PinsInForce, Release, Target
-from souverix.node.updates.verdicts import Answer, Proof, Question
+from souverix.node.updates.records import EffectivePins, Grade, Release, Target
+from souverix.node.updates.verdicts import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.payloads.platforms import files_in, oci_architecture, platform_name
 from souverix.settings.declaration import from_table
 from souverix.trust.evidence.documents import read_json
@@ -43,123 +43,133 @@ from souverix.trust.evidence.release_statements import (
 )
 
 MAX_DOCUMENTS = 32
-"""Most signed documents of a release that are looked at. An artifact has fewer."""
+"""Maximum number of signed documents checked per release. Valid artifacts have fewer."""
 
-#: The key may have signed other texts, with such a line among others.
+#: Must match the whole document, because the key may have signed unrelated text that contains such a line.
 _PLATFORM_LIST = re.compile(r"(sha256:[0-9a-f]{64} .+\n)+")
 
 _MODEL_FILES = ("/sys/class/dmi/id/product_name", "/proc/device-tree/model")
 
 
-class _Refused(Exception):
-    """The release must not be installed. The text says why."""
+class _Rejected(Exception):
+    """The release must not be installed."""
 
 
-def answer(question: Question) -> Answer:
-    """Follows the successions of the pins, and verifies the question's target if it has one."""
+def handle_request(request: VerifierRequest) -> VerifierResponse:
+    """Applies the key successions to the pins, and verifies the request's target if it has one."""
     try:
-        own = read_pins(question.pins.encode())
+        owner_pins = read_pins(request.pins.encode())
     except ValueError as error:
-        return Answer(pins=PinsInForce(is_pinned=True, problem=str(error)))
-    successions = (*question.accepted, *question.offered[:MAX_SUCCESSIONS])
-    pins, followed = follow(own, (each.encode(errors="replace") for each in successions))
-    in_force = PinsInForce(
-        is_pinned=pins.covers(question.component),
+        return VerifierResponse(pins=EffectivePins(is_pinned=True, problem=str(error)))
+    successions = (*request.accepted, *request.offered[:MAX_SUCCESSIONS])
+    pins, followed = follow(
+        owner_pins, (succession.encode(errors="replace") for succession in successions)
+    )
+    effective_pins = EffectivePins(
+        is_pinned=pins.covers(request.component),
         name=pins.name,
         generation=pins.generation,
-        requires_statement=pins.requires_statement(question.component),
+        requires_statement=pins.requires_statement(request.component),
     )
-    keys = {name: _digest_of(key) for name, key in pins.keys_for(question.component).items()}
-    result = Answer(
-        pins=in_force,
-        followed=tuple(each.decode() for each in followed),
+    keys = {name: _key_digest(key) for name, key in pins.keys_for(request.component).items()}
+    result = VerifierResponse(
+        pins=effective_pins,
+        followed=tuple(succession.decode() for succession in followed),
         key_digests=tuple(keys.values()),
     )
-    if question.target is None or not in_force.is_pinned:
+    if request.target is None or not effective_pins.is_pinned:
         return result
     try:
-        release = _signed_release(question.target, own.hardware_model)
-        proof = _prove(question, question.target, release, pins)
-    except _Refused as refusal:
+        release = _require_signed_release(request.target, owner_pins.hardware_model)
+        proof = _verify_signatures(request, request.target, release, pins)
+    except _Rejected as refusal:
         return replace(result, refusal=str(refusal))
     return replace(result, proof=replace(proof, key_digest=keys[proof.signer]))
 
 
-def _digest_of(key: PublicKey) -> str:
+def _key_digest(key: PublicKey) -> str:
     encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(encoded).hexdigest()
 
 
-def _signed_release(target: Target, hardware_model: str) -> Release:
-    """Returns the release of a target if its digest leads to the content for this machine. Raises `_Refused`.
+def _require_signed_release(target: Target, hardware_model: str) -> Release:
+    """Returns the target's release if its signed digest covers this machine's payload. Raises `_Rejected`.
 
-    The content itself is compared with its digest when it is copied. So is the chain from an image's digest.
+    The payload bytes, and the digest chain of an image, are verified later when they are copied.
     """
     release = target.release
-    # A signature does not cover the version, and `inspect` would print its lines as measurements.
+    # A signature does not cover the version, and newlines in it could inject fields into the `inspect` output.
     if not target.version.isprintable():
-        raise _Refused("its version is not printable")
+        raise _Rejected("the version contains non-printable characters")
     if not target.payload:
-        raise _Refused("it has no content")
+        raise _Rejected("no artifact is registered for the version")
     if release is None or not release.digest or not release.signatures:
-        raise _Refused("it is not signed")
+        raise _Rejected("the release is not signed")
     if release.image_id or release.digest == target.payload:
         return release
-    listed = release.platform_list
-    digest = f"sha256:{hashlib.sha256(listed.encode(errors='replace')).hexdigest()}"
-    if release.digest != digest or not _PLATFORM_LIST.fullmatch(listed):
-        raise _Refused("its content is not the one that its signatures name")
-    architecture, files = oci_architecture(os.uname().machine), files_in(listed)
-    platform = platform_name(architecture, hardware_model or _model())
+    platform_list = release.platform_list
+    digest = f"sha256:{hashlib.sha256(platform_list.encode(errors='replace')).hexdigest()}"
+    if release.digest != digest or not _PLATFORM_LIST.fullmatch(platform_list):
+        raise _Rejected("the artifact does not match the signed digest")
+    architecture, files = oci_architecture(os.uname().machine), files_in(platform_list)
+    platform = platform_name(architecture, hardware_model or _read_hardware_model())
     if target.payload != files.get(platform, files.get(architecture)):
-        raise _Refused(f"its content is not the one for {platform}")
+        raise _Rejected(f"the artifact does not match the signed file for platform {platform}")
     return release
 
 
-def _model() -> str:
-    """Returns the model that the firmware tells; empty if it tells none."""
+def _read_hardware_model() -> str:
+    """Returns the hardware model reported by the firmware, or an empty string."""
     for file in _MODEL_FILES:
         with contextlib.suppress(OSError):
             return Path(file).read_text(errors="replace").strip("\0 \n")
     return ""
 
 
-def _prove(question: Question, target: Target, release: Release, pins: Pins) -> Proof:
-    """Returns the best proof of a release. Raises `_Refused`."""
-    component, keys = question.component, pins.keys_for(question.component)
-    documents = list(_documents(release))
-    unproved = Proof.of(target)
-    has_run = any(each.is_about(target) for each in question.recent)
+def _verify_signatures(
+    request: VerifierRequest, target: Target, release: Release, pins: Pins
+) -> ReleaseProof:
+    """Returns the strongest available proof for a release. Raises `_Rejected`."""
+    component, keys = request.component, pins.keys_for(request.component)
+    documents = list(_decode_documents(release))
+    ungraded_proof = ReleaseProof.of(target)
+    has_run = any(proof.is_about(target) for proof in request.recent)
     reason = ""
-    statements = _statements(documents, release.digest, keys)
-    for signer, stated in sorted(statements, key=lambda each: -each[1].counter):
-        if (stated.component, stated.version) != (component, target.version):
-            reason = reason or f"{signer} has signed it as {stated.component} {stated.version}"
-        elif has_run or max(stated.counter, stated.rollback_from) >= question.highest_counter:
-            return replace(unproved, grade=Grade.STATEMENT, signer=signer, counter=stated.counter)
+    statements = _find_statements(documents, release.digest, keys)
+    for signer, statement in sorted(statements, key=lambda entry: -entry[1].counter):
+        if (statement.component, statement.version) != (component, target.version):
+            reason = (
+                reason
+                or f"{signer} signed this artifact as {statement.component} {statement.version}"
+            )
+        elif has_run or max(statement.counter, statement.rollback_from) >= request.highest_counter:
+            return replace(
+                ungraded_proof, grade=Grade.STATEMENT, signer=signer, counter=statement.counter
+            )
         else:
             reason = (
-                f"its counter {stated.counter} is below {question.highest_counter}, it has not run here lately, and "
-                "it has no permission to go back"
+                f"downgrade not allowed: release counter {statement.counter} is below "
+                f"{request.highest_counter}, the release has not run on this node recently, and its "
+                "statement does not permit this rollback"
             )
     if pins.requires_statement(component):
-        raise _Refused(reason or f"it has no statement of a signer who is pinned for {component}")
+        raise _Rejected(reason or f"no release statement from a signer pinned for {component}")
     for signer, key in keys.items():
         if any(_signs_digest(document, release.digest, key) for document in documents):
-            return replace(unproved, grade=Grade.SIGNATURE, signer=signer)
-    raise _Refused(reason or f"no signer who is pinned for {component} has signed it")
+            return replace(ungraded_proof, grade=Grade.SIGNATURE, signer=signer)
+    raise _Rejected(reason or f"no signature from a signer pinned for {component}")
 
 
-def _documents(release: Release) -> Iterator[bytes]:
+def _decode_documents(release: Release) -> Iterator[bytes]:
     for encoded in release.signatures[:MAX_DOCUMENTS]:
         with contextlib.suppress(ValueError):
             yield base64.b64decode(encoded)
 
 
-def _statements(
+def _find_statements(
     documents: list[bytes], digest: str, keys: Mapping[str, PublicKey]
 ) -> Iterator[tuple[str, ReleaseStatement]]:
-    """Yields our statements about a digest that one of the keys has signed, each with its signer."""
+    """Yields the signer and content of each release statement for `digest` that is signed by one of `keys`."""
     for document in documents:
         with contextlib.suppress(ValueError):
             envelope = read_envelope(document)
@@ -171,7 +181,7 @@ def _statements(
 
 
 def _signs_digest(document: bytes, digest: str, key: PublicKey) -> bool:
-    """Returns whether a document is a key's signature of a digest: cosign's of an image, or one of a file itself."""
+    """Returns whether `document` is a valid file signature or cosign image signature of `digest` by `key`."""
     with contextlib.suppress(ValueError):
         match read_json(document, max_bytes=MAX_ENVELOPE_BYTES, max_values=MAX_VALUES):
             case {"messageSignature": {"signature": str(signature)}}:
@@ -182,4 +192,4 @@ def _signs_digest(document: bytes, digest: str, key: PublicKey) -> bool:
 
 
 if __name__ == "__main__":
-    json.dump(asdict(answer(from_table(Question, json.load(sys.stdin)))), sys.stdout)
+    json.dump(asdict(handle_request(from_table(VerifierRequest, json.load(sys.stdin)))), sys.stdout)

@@ -1,7 +1,8 @@
-"""The files that an updater gets: its own directory, the configuration, and the content of a version.
+"""The files provided to an updater: its private directory, the configuration and the payload.
 
-Updaters open them by their paths. So a service with more rights than the agent keeps them where the agent cannot write,
-and copies each payload there before it checks the digest. An image becomes one archive (`image_archive`).
+Updaters open these files by path. A service that is more privileged than the agent therefore keeps them where the agent
+cannot write, and copies each payload there before verifying its digest. An image is packed into a single archive (see
+`image_archive`).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
 from souverix.node.updates.pin_files import VERIFICATION_DIRECTORY
 from souverix.node.updates.records import Target
-from souverix.node.updates.updater import EXIT_REFUSED, MAX_REASON
+from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS
 from souverix.trust.durable_files import temporary_files_in, write_durably
 
 if TYPE_CHECKING:
@@ -33,19 +34,19 @@ UPDATER_DIRECTORY = "files"
 IMAGES_DIRECTORY = "images"
 
 PACK_TIMEOUT_S = 3_600.0
-"""How long packing an image may take: 10 GB on a memory card."""
+"""Timeout for packing an image, enough for 10 GB on an SD card."""
 
 
 class PayloadUnusable(Exception):
-    """The agent's file of a payload is missing or damaged."""
+    """The payload downloaded by the agent is missing or corrupt."""
 
 
-class ImageRefused(PayloadUnusable):
-    """The image is for another platform, or is not what the target says. Fetching it again would not help."""
+class ImageRejected(PayloadUnusable):
+    """The image is for another platform or does not match the target. Downloading it again would not help."""
 
 
 class WorkDirectory:
-    """The work directory of one component. `path` may be the directory of `shared`, the agent's files of it."""
+    """One component's work directory. `path` may be the same directory as `shared`, which the agent writes."""
 
     def __init__(self, path: Path, shared: AgentFiles, secrets_directory: str = "") -> None:
         self._path, self._shared = path, shared
@@ -58,27 +59,27 @@ class WorkDirectory:
         root = tmpfs.root_for(shared.state_dir, secrets_directory)
         root = Path(f"{root}-updates") if self._is_separate else root
         self._on_tmpfs = tmpfs.directory_in(root, shared.state_dir) / f"{path.name}.component"
-        #: Exists once the component has had secrets on a node with keys in a TPM.
+        #: The encrypted copy of the secret files. Exists once the component has had secrets on a TPM-backed node.
         self.secrets_copy = path / "secret-files.json"
         #: Set by `open_secrets`.
         self.secret_directory: SecretDirectory | None = None
 
     def open_secrets(self) -> None:
-        """Provides `secret_directory`, and moves `config_file` there. Raises OSError, SecretUnreadable."""
+        """Opens `secret_directory` and moves `config_file` into it. Raises OSError or SecretUnreadable."""
         if self.secret_directory is not None:
             self.secret_directory.open()
             return
-        # Imported here, so that other nodes need no memory for it.
+        # Imported lazily to save memory on nodes without a TPM.
         from souverix.node.updates.config_files.secret_directory import SecretDirectory
 
         directory = SecretDirectory(self._on_tmpfs, self.secrets_copy, NodeSecrets(self._state_dir))
         directory.open()
         if self.config_file.exists() and not self.config_file.is_symlink():
             self._write_secret_config(directory, self.config_file.read_bytes())
-        for left_over in temporary_files_in(self._path):
-            if left_over.name.startswith(f".{self.config_file.name}."):
-                erase(left_over)
-        if self._is_separate:  # These are from the time before the service.
+        for temporary_file in temporary_files_in(self._path):
+            if temporary_file.name.startswith(f".{self.config_file.name}."):
+                erase(temporary_file)
+        if self._is_separate:  # Remove files left from before the standalone service was enabled.
             self._shared.remove(self.config_file.name)
             self._shared.below(UPDATER_DIRECTORY).remove(self.config_file.name)
             self._shared.below("generations").remove("journal.json")
@@ -112,15 +113,15 @@ class WorkDirectory:
             self._write_secret_config(self.secret_directory, config.encode())
 
     def payload_file(self, target: Target) -> Path:
-        """Returns where the updater finds the content of a target."""
+        """Returns the path at which the updater finds the target's payload."""
         if target.image_id:
-            # The name says what was checked, so an archive that exists is the right one.
-            name = "-".join(map(_name_of, _chain_of(target)))
+            # The name includes all verified digests, so an existing archive can be reused.
+            name = "-".join(map(_digest_hex, _image_digests(target)))
             return self._path / IMAGES_DIRECTORY / f"{name}.tar"
-        return self._path / PAYLOADS_DIRECTORY / _name_of(target.payload)
+        return self._path / PAYLOADS_DIRECTORY / _digest_hex(target.payload)
 
     def provide_payload(self, target: Target) -> None:
-        """Makes sure that `payload_file` is that content. Raises PayloadUnusable, and OSError if the copy fails."""
+        """Ensures that `payload_file` contains the verified payload. Raises PayloadUnusable or OSError."""
         file, digest = self.payload_file(target), target.payload
         if (self._is_separate or target.image_id) and file.exists():
             return
@@ -128,39 +129,39 @@ class WorkDirectory:
             self._pack(target, file)
             return
         try:
-            fetched = self._fetched.open(_name_of(digest))
+            source = self._fetched.open(_digest_hex(digest))
         except OSError as error:
-            problem = f"the content of the version is not here: {error.strerror}"
+            problem = f"the artifact is not available on the node: {error.strerror}"
             raise PayloadUnusable(problem) from error
-        with fetched:
+        with source:
             if self._is_separate:
-                self._copy(fetched, digest, file)
+                self._copy(source, digest, file)
             else:
-                _check(fetched, digest)
+                _verify_digest(source, digest)
 
     def discard_fetched(self, target: Target) -> None:
-        """Deletes the agent's file of a content, so that the agent fetches it again. Raises OSError."""
-        if not target.image_id:  # Packing has deleted the one payload that is damaged.
-            self._fetched.remove(_name_of(target.payload))
+        """Deletes the downloaded payload so that the agent downloads it again. Raises OSError."""
+        if not target.image_id:  # For an image, the packer has already deleted the corrupt blob.
+            self._fetched.remove(_digest_hex(target.payload))
 
     def remove_copies(self) -> None:
-        """Deletes the copies of payloads."""
+        """Deletes copied payloads and packed images."""
         shutil.rmtree(self._path / IMAGES_DIRECTORY, ignore_errors=True)
         if self._is_separate:
             shutil.rmtree(self._path / PAYLOADS_DIRECTORY, ignore_errors=True)
 
     def erase(self) -> None:
-        """Overwrites and deletes everything, because it may hold secrets. Raises OSError."""
+        """Overwrites and deletes the work directory, because it may contain secrets. Raises OSError."""
         self.erase_secrets()
         if self._is_separate and self._path.exists():
             erase(self._path)
 
     def _pack(self, target: Target, file: Path) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        program = (sys.executable, "-P", "-m", "souverix.node.updates.image_archive")
+        command = (sys.executable, "-P", "-m", "souverix.node.updates.image_archive")
         try:
-            done = subprocess.run(
-                [*program, self._state_dir, self._path.name, *_chain_of(target), file],
+            result = subprocess.run(
+                [*command, self._state_dir, self._path.name, *_image_digests(target), file],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 errors="replace",
@@ -168,30 +169,30 @@ class WorkDirectory:
                 check=False,
             )
         except subprocess.TimeoutExpired as error:
-            raise PayloadUnusable("packing the image took too long") from error
-        if done.returncode:
-            kind = ImageRefused if done.returncode == EXIT_REFUSED else PayloadUnusable
-            raise kind(done.stdout.strip()[:MAX_REASON] or "packing the image failed")
+            raise PayloadUnusable("timed out while packing the image") from error
+        if result.returncode:
+            error_type = ImageRejected if result.returncode == EXIT_REJECTED else PayloadUnusable
+            raise error_type(result.stdout.strip()[:MAX_REASON_CHARS] or "failed to pack the image")
 
-    def _copy(self, fetched: BinaryIO, digest: str, file: Path) -> None:
+    def _copy(self, source: BinaryIO, digest: str, file: Path) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary = file.with_name("draft")
         try:
             with temporary.open("w+b") as copy:
-                shutil.copyfileobj(fetched, copy)
+                shutil.copyfileobj(source, copy)
                 copy.seek(0)
-                _check(copy, digest)
+                _verify_digest(copy, digest)
                 os.fsync(copy.fileno())
             temporary.replace(file)
         finally:
             temporary.unlink(missing_ok=True)
 
 
-def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> None:
-    """Copies the updaters' files from the agent's directory, at the first start with `work_dir`. Raises OSError.
+def migrate_updater_files(components: AgentFiles, names: Iterable[str], work_dir: Path) -> None:
+    """Copies the updaters' files from the agent's directory when `work_dir` is first used. Raises OSError.
 
-    They are there if the agent has run the updaters itself, before the service was enabled. They include the active
-    configuration and the rollback target. Without them, components would be restarted.
+    These files exist if the agent ran the updaters before the standalone service was enabled. They include the active
+    configuration and the rollback target; without them, components would be restarted.
     """
     destination, temporary = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
     if destination.exists():
@@ -199,38 +200,41 @@ def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> N
     erase(temporary)
     temporary.mkdir(mode=0o700)
     for name in names:
-        earlier = components.below(name).below(UPDATER_DIRECTORY)
-        if earlier.exists():
-            earlier.copy_to(temporary / name / UPDATER_DIRECTORY)
+        source = components.below(name).below(UPDATER_DIRECTORY)
+        if source.exists():
+            source.copy_to(temporary / name / UPDATER_DIRECTORY)
     if any(temporary.iterdir()):
         os.sync()
     temporary.rename(destination)
 
 
-def _chain_of(target: Target) -> tuple[str, str, str]:
-    """The digest of an image, and the manifest and the image id to which it must lead."""
+def _image_digests(target: Target) -> tuple[str, str, str]:
+    """Returns an image's digest, and the manifest digest and image ID that it must resolve to."""
     return target.release.digest if target.release else "", target.payload, target.image_id
 
 
-def take_over_counters(state_dir: Path, work_dir: Path) -> None:
-    """Copies what the node has verified from the agent's directory, before the first `take_over`. Raises OSError."""
-    earlier, copy = AgentFiles(state_dir, VERIFICATION_DIRECTORY), work_dir / VERIFICATION_DIRECTORY
-    if work_dir == state_dir or (work_dir / COMPONENTS_DIRECTORY).exists() or not earlier.exists():
+def migrate_verification_state(state_dir: Path, work_dir: Path) -> None:
+    """Copies the verification state from the agent's directory. Call before `migrate_updater_files`. Raises OSError."""
+    source, destination = (
+        AgentFiles(state_dir, VERIFICATION_DIRECTORY),
+        work_dir / VERIFICATION_DIRECTORY,
+    )
+    if work_dir == state_dir or (work_dir / COMPONENTS_DIRECTORY).exists() or not source.exists():
         return
-    erase(copy)
-    earlier.copy_to(copy)
+    erase(destination)
+    source.copy_to(destination)
 
 
-def _name_of(digest: str) -> str:
+def _digest_hex(digest: str) -> str:
     return digest.removeprefix("sha256:")
 
 
-def _check(file: BinaryIO, digest: str) -> None:
+def _verify_digest(file: BinaryIO, digest: str) -> None:
     hasher = hashlib.sha256()
     try:
         while block := file.read(1024 * 1024):
             hasher.update(block)
     except OSError as error:
-        raise PayloadUnusable(f"the content cannot be read: {error.strerror}") from error
-    if hasher.hexdigest() != _name_of(digest):
-        raise PayloadUnusable("the content is damaged")
+        raise PayloadUnusable(f"failed to read the artifact: {error.strerror}") from error
+    if hasher.hexdigest() != _digest_hex(digest):
+        raise PayloadUnusable("the artifact is corrupt")

@@ -13,8 +13,8 @@ from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import (
     APPLICATION_FILE,
     COMPONENTS_DIRECTORY,
-    applications_in,
     is_component_name,
+    list_applications,
 )
 from souverix.settings.applications import MAX_APPLICATIONS, REMOVALS
 from souverix.trust.durable_files import write_durably
@@ -32,7 +32,7 @@ class ApplicationNames:
 
     def reload(self) -> None:
         """Reads the names. The updating process adds those that the agent has lost."""
-        self.names = [name for name in applications_in(self._state_dir) if name not in self._own]
+        self.names = [name for name in list_applications(self._state_dir) if name not in self._own]
 
     def admit(self, updaters: Mapping[str, str]) -> str:
         """Takes the updaters of components, by name. Returns why some cannot be added or removed; empty if all can."""

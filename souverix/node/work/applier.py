@@ -21,8 +21,8 @@ from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import Policy
 from souverix.node.storage.declared_values import Declaration
-from souverix.node.updates.records import RESTART, Target, Update
-from souverix.node.updates.states import State
+from souverix.node.updates.records import RESTART_PREFIX, Target, Update
+from souverix.node.updates.states import UpdateState
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.payloads import stored_bytes
@@ -142,7 +142,7 @@ class Applier:
         async with self._lock:
             current = self._components.target(name)
             base = current if self._components.fits(name, current) else Target()
-            restart = replace(base.without_terms(), command=f"{RESTART}{command}")
+            restart = replace(base.without_terms(), command=f"{RESTART_PREFIX}{command}")
             update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(f"the updater service has not restarted {name}")
@@ -345,7 +345,7 @@ class Applier:
             self._components.fetching[name] = Update(
                 target=target,
                 previous=Target(),
-                state=State.FAILED,
+                state=UpdateState.FAILED,
                 reason=reason,
                 start_us=now_us,
                 change_us=now_us,

@@ -26,11 +26,11 @@ from souverix.node.updates.declaration import (
     ComponentSettings,
 )
 from souverix.node.updates.records import (
-    Record,
+    ComponentRecord,
     Target,
     Update,
-    last_releases,
     read_record,
+    retained_releases,
     write_record,
 )
 from souverix.node.work.applications import ApplicationNames
@@ -129,7 +129,7 @@ class Components:
                 (wanted.get(name), self.persistent_target(name)),
             )
             is_wanted = any(each and each.updater and not each.is_removal for each in targets)
-            is_purged = record == Record() or self.fits(name, Target(updater=PURGED))
+            is_purged = record == ComponentRecord() or self.fits(name, Target(updater=PURGED))
             if is_purged and not (is_wanted or record.update or record.soaking):
                 self.applications.forget(name)
                 self.fetching.pop(name, None)
@@ -212,7 +212,7 @@ class Components:
         that images share.
         """
         record = self._record(name)
-        needed = [next_target, self.target(name), *last_releases(record.history)]
+        needed = [next_target, self.target(name), *retained_releases(record.history)]
         needed.append(self.upcoming.get(name, next_target))
         # An undo by the name of a version has no payload of its own, but the update after it knows that one.
         installed = [each for each in record.history if each.has_come_up and each.changes_release]
@@ -249,7 +249,7 @@ class Components:
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
             # A process that was started with other settings never looks at the component.
-            is_seen = record != Record() or any(
+            is_seen = record != ComponentRecord() or any(
                 each.update for each in map(self._complete_record, self.names)
             )
             if is_seen and self._is_updater_running():
@@ -316,7 +316,7 @@ class Components:
             changed()
 
     def _report_ended(
-        self, records: Mapping[str, Record], ended: Callable[[str, Update], None]
+        self, records: Mapping[str, ComponentRecord], ended: Callable[[str, Update], None]
     ) -> None:
         """Calls `ended` for each update that has ended since the last call, also while the agent did not run."""
         reported: dict[str, int] = {}
@@ -331,10 +331,10 @@ class Components:
             with contextlib.suppress(OSError):  # They are reported again at the next change.
                 write_durably(self._reported_file, json.dumps(newest).encode())
 
-    def _records(self) -> dict[str, Record]:
+    def _records(self) -> dict[str, ComponentRecord]:
         return {name: self._record(name) for name in self.names}
 
-    def _fingerprint(self, records: Mapping[str, Record]) -> object:
+    def _fingerprint(self, records: Mapping[str, ComponentRecord]) -> object:
         """What is always reported at once when it changes."""
         return self._is_updater_running(), [
             (
@@ -360,7 +360,7 @@ class Components:
         except StateUnavailable:
             return Target()
 
-    def _record(self, name: str) -> Record:
+    def _record(self, name: str) -> ComponentRecord:
         """What is known of a component. Its restarts are no updates."""
         record = self._complete_record(name)
         update = record.update or self.fetching.get(name)
@@ -370,14 +370,14 @@ class Components:
             history=tuple(each for each in record.history if not each.target.is_restart),
         )
 
-    def _complete_record(self, name: str) -> Record:
+    def _complete_record(self, name: str) -> ComponentRecord:
         if not self.applications.updaters and name in self.applications.names:
-            return Record(problem="the node's settings allow no applications any more")
+            return ComponentRecord(problem="the node's settings allow no applications any more")
         try:
-            return self._read(name, Record) or Record()
+            return self._read(name, ComponentRecord) or ComponentRecord()
         except StateUnavailable as error:
             self._log.error("record_unreadable", component=name, cause=error)
-            return Record()
+            return ComponentRecord()
 
     def _is_updater_running(self) -> bool:
         """Whether an updating process runs: it holds the lock."""
@@ -416,7 +416,7 @@ def _since(history: Sequence[Update], reported_us: int | None) -> list[Update]:
     return list(takewhile(lambda update: update.start_us != reported_us, history))
 
 
-def _values_in(records: Mapping[str, Record]) -> dict[tuple[str, str], str]:
+def _values_in(records: Mapping[str, ComponentRecord]) -> dict[tuple[str, str], str]:
     """The measured values, by component and name."""
     return {
         (name, key): text
@@ -426,7 +426,7 @@ def _values_in(records: Mapping[str, Record]) -> dict[tuple[str, str], str]:
     }
 
 
-def _fill(component: node_pb2.ComponentState, record: Record) -> None:
+def _fill(component: node_pb2.ComponentState, record: ComponentRecord) -> None:
     measured = record.measured
     if measured is None:
         why = f": {record.problem}" if record.problem else " yet"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from souverix.node.errors import StateUnavailable
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.updater import RUN_VARIABLE, CallResult, call, kill_orphans
+from souverix.node.updates.updater import RUN_VARIABLE, CallResult, kill_orphans, run_updater
 from souverix.trust.durable_files import write_durably
 
 
@@ -37,7 +37,13 @@ class HookRunner:
         own = NodeSecrets(self.directory.parent)
         try:
             result = await asyncio.to_thread(
-                call, program, verb, environment, self.directory, timeout_s, in_memory=own.is_in_tpm
+                run_updater,
+                program,
+                verb,
+                environment,
+                self.directory,
+                timeout_s,
+                in_memory=own.is_in_tpm,
             )
         except asyncio.CancelledError:
             kill_orphans(run)

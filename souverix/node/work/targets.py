@@ -11,7 +11,7 @@ from souverix.node.errors import CommandRefused
 from souverix.node.storage.configuration import check_document
 from souverix.node.updates.declaration import is_component_name
 from souverix.node.updates.records import PayloadRef, Release, Target
-from souverix.node.updates.updater import MAX_REASON
+from souverix.node.updates.updater import MAX_REASON_CHARS
 from souverix.payloads.files import is_digest
 from souverix.trust.documents import document_of
 
@@ -36,9 +36,9 @@ def targets_of(request: action_pb2.ResolvedConfig, command: str = "") -> dict[st
             payload=part.payload_digest,
             updater=part.updater,
             release=_release_in(part),
-            irreversible_reason=part.release.irreversible_reason[:MAX_REASON],
+            irreversible_reason=part.release.irreversible_reason[:MAX_REASON_CHARS],
             irreversible_versions={
-                version: reason[:MAX_REASON]
+                version: reason[:MAX_REASON_CHARS]
                 for version, reason in part.irreversible_versions.items()
             },
             config=_canonical(part.document) if part.HasField("document") else "",

@@ -12,7 +12,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.node.clock import wait_for_any
 from souverix.node.errors import AgentError
 from souverix.node.logs import EventLog
-from souverix.node.updates.states import FINAL
+from souverix.node.updates.states import FINAL_STATES
 from souverix.node.work.applier import Fetch
 from souverix.node.work.components import Components
 from souverix.node.work.targets import targets_of
@@ -71,7 +71,7 @@ class UpcomingContent:
 
     def _is_busy(self) -> bool:
         missing_content = any(
-            each.state not in FINAL for each in self._components.fetching.values()
+            each.state not in FINAL_STATES for each in self._components.fetching.values()
         )
         return missing_content or self._is_working()
 

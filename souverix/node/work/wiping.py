@@ -30,7 +30,11 @@ from souverix.node.link.signing import with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, WIPE_FILE, Declared
+from souverix.node.updates.declaration import (
+    COMPONENTS_DIRECTORY,
+    WIPE_FILE,
+    UpdaterServiceSettings,
+)
 from souverix.node.updates.installation import purge_all
 from souverix.node.updates.records import RUNNING_FILE
 from souverix.node.updates.updater import kill_orphans
@@ -173,7 +177,9 @@ async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
         if not settings.applications.updaters:
             return
         if not settings.use_updater_service:
-            await asyncio.to_thread(purge_all, Declared(applications=settings.applications))
+            await asyncio.to_thread(
+                purge_all, UpdaterServiceSettings(applications=settings.applications)
+            )
         elif left := settings.applications.added():
             raise OSError(f"the updating service has not purged {', '.join(left)} yet")
 

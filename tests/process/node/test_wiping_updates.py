@@ -10,8 +10,8 @@ from pathlib import Path
 
 from souverix.agent.v1 import join_pb2
 from souverix.node.settings import Settings
-from souverix.node.updates.declaration import WIPE_FILE, ApplicationSettings, Declared
-from souverix.node.updates.installation import Installation, Setups
+from souverix.node.updates.declaration import WIPE_FILE, ApplicationSettings, UpdaterServiceSettings
+from souverix.node.updates.installation import Installation, ReleaseSetups
 from souverix.node.work.wiping import Order, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
@@ -46,7 +46,7 @@ async def test_a_wipe_ends_updates_and_deletes_keys_behind_links(
     (state_dir / WIPE_FILE).write_text(json.dumps(asdict(order)))
     stop = asyncio.Event()
     allowed = ApplicationSettings(updaters=("files",), directory=str(tmp_path / "added"))
-    Installation("web", Declared(applications=allowed)).write(Setups())
+    Installation("web", UpdaterServiceSettings(applications=allowed)).write(ReleaseSetups())
     wiping = asyncio.create_task(
         wipe(Settings(state_dir=str(state_dir), applications=allowed), stop)
     )

@@ -14,7 +14,7 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import Measured, Record, write_record
+from souverix.node.updates.records import ComponentRecord, Measurement, write_record
 from souverix.node.work.applier import Applier
 from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
@@ -70,12 +70,12 @@ class Node:
         async with self.running():
             await until(lambda: not self.applier.is_working)
 
-    def report(self, **measured: Measured) -> node_pb2.ActualState:
+    def report(self, **measured: Measurement) -> node_pb2.ActualState:
         """Returns the node's report after these components were inspected."""
         for name, each in measured.items():
             directory = self.components.payloads(name).parent
             directory.mkdir(parents=True, exist_ok=True)
-            write_record(directory, Record(measured=each))
+            write_record(directory, ComponentRecord(measured=each))
         states: list[node_pb2.ActualState] = []
         self.applier.reporter.describe = states.append
         self.applier.reporter.report_actual_state(always=True)

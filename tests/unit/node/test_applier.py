@@ -15,8 +15,8 @@ from souverix.formats.oci import Image
 from souverix.node.errors import UpdateFailed
 from souverix.node.storage.declared_values import MAX_CONFIG_HASHES
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
-from souverix.node.updates.records import Measured, Record, Target, Update, write_record
-from souverix.node.updates.states import State
+from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update, write_record
+from souverix.node.updates.states import UpdateState
 from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import MAX_STATE_BYTES
@@ -59,12 +59,12 @@ async def test_the_content_of_a_version_that_runs_is_fetched_only_if_it_is_not_t
     directory.mkdir(parents=True)
     node.error = NoRoom("the disk is full")
     for measured, is_fetched in (
-        (Measured(version="2", digest=QUICK), False),
-        (Measured(version="2", is_adoptable=True), False),
-        (Measured(version="2", digest=SLOW), True),
-        (Measured(version="2", damage="a file is missing"), True),
+        (Measurement(version="2", digest=QUICK), False),
+        (Measurement(version="2", is_adoptable=True), False),
+        (Measurement(version="2", digest=SLOW), True),
+        (Measurement(version="2", damage="a file is missing"), True),
     ):
-        write_record(directory, Record(measured=measured))
+        write_record(directory, ComponentRecord(measured=measured))
         node.asked.clear()
         node.applier.receive(action_pb2.ResolvedConfig())
         node.applier.receive(wanted("2", QUICK))
@@ -151,19 +151,19 @@ async def test_what_no_updater_can_get_is_refused(
 @pytest.mark.parametrize(
     ("ended", "error"),
     [
-        ((State.SUCCEEDED,), ""),
-        ((State.ROLLED_BACK,), "ROLLED_BACK: it did not come up"),
+        ((UpdateState.SUCCEEDED,), ""),
+        ((UpdateState.ROLLED_BACK,), "ROLLED_BACK: it did not come up"),
         ((), "has not restarted"),
     ],
 )
 async def test_a_restart_keeps_what_is_known_of_the_component(
-    tmp_path: Path, ended: tuple[State, ...], error: str
+    tmp_path: Path, ended: tuple[UpdateState, ...], error: str
 ) -> None:
     node = Node(tmp_path)
     directory = tmp_path / COMPONENTS_DIRECTORY / "gateway"
     before = Target(version="1", command="earlier")
     node.components.set_target("gateway", before)
-    write_record(directory, Record(measured=Measured(version="1")))
+    write_record(directory, ComponentRecord(measured=Measurement(version="1")))
     restarting = asyncio.create_task(node.applier.restart("gateway", "c1"))
     await until(lambda: node.components.target("gateway").is_restart)
     target = node.components.target("gateway")
@@ -171,7 +171,9 @@ async def test_a_restart_keeps_what_is_known_of_the_component(
         Update(target=target, previous=before, state=state, reason="it did not come up")
         for state in ended
     )
-    record = Record(measured=Measured(version="1"), compared_with=target.key, history=history)
+    record = ComponentRecord(
+        measured=Measurement(version="1"), compared_with=target.key, history=history
+    )
     write_record(directory, record)
     if error:
         with pytest.raises(UpdateFailed, match=error):
@@ -215,8 +217,10 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
             images.append(image)
             # A change of the configuration follows each release.
             for target in (node.components.target("gateway"), Target(config="{}")):
-                history.insert(0, Update(target=target, previous=Target(), state=State.SUCCEEDED))
-            write_record(payloads.parent, Record(history=tuple(history)))
+                history.insert(
+                    0, Update(target=target, previous=Target(), state=UpdateState.SUCCEEDED)
+                )
+            write_record(payloads.parent, ComponentRecord(history=tuple(history)))
     kept = {f"sha256:{file.name}" for file in payloads.iterdir()}
     assert kept == {blob.digest for image in images[1:] for blob in image.blobs}
 
@@ -241,7 +245,8 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
     ]
 
     write_record(
-        tmp_path / COMPONENTS_DIRECTORY / "gateway", Record(measured=Measured(version="2"))
+        tmp_path / COMPONENTS_DIRECTORY / "gateway",
+        ComponentRecord(measured=Measurement(version="2")),
     )
     async with node.running():
         await until(lambda: node.components.target("gateway").config)
@@ -256,9 +261,11 @@ def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) 
     )
     # Version 1 came back by its name alone.
     steps = ((three, one), (Target(version="1"), two), (two, one), (one, Target()))
-    history = tuple(Update(target=new, previous=old, state=State.SUCCEEDED) for new, old in steps)
-    soaking = Update(target=four, previous=three, state=State.SOAKING)
-    write_record(payloads.parent, Record(soaking=soaking, history=history))
+    history = tuple(
+        Update(target=new, previous=old, state=UpdateState.SUCCEEDED) for new, old in steps
+    )
+    soaking = Update(target=four, previous=three, state=UpdateState.SOAKING)
+    write_record(payloads.parent, ComponentRecord(soaking=soaking, history=history))
     components.remove_old_payloads("gateway", Target())
     kept = {f"sha256:{file.name}" for file in payloads.iterdir()}
     assert five.payload not in kept
@@ -287,8 +294,8 @@ async def test_the_policy_is_reported_while_all_components_match_it(tmp_path: Pa
 
     await node.deliver(desired)
 
-    assert not node.report(gateway=Measured(version="2"), db=Measured(version="6")).policy
-    assert node.report(db=Measured(version="7")).policy == "base"
+    assert not node.report(gateway=Measurement(version="2"), db=Measurement(version="6")).policy
+    assert node.report(db=Measurement(version="7")).policy == "base"
 
 
 async def test_a_node_with_updaters_does_not_store_a_misspelled_component(tmp_path: Path) -> None:
@@ -311,7 +318,9 @@ async def test_only_a_configuration_from_the_desired_state_counts_as_declared(
     node = Node(tmp_path)
 
     def is_declared(config: str) -> bool:
-        return node.report(gateway=Measured(config=config)).components[0].configuration_was_declared
+        return (
+            node.report(gateway=Measurement(config=config)).components[0].configuration_was_declared
+        )
 
     await node.deliver(configuring({"a": 1}, "gateway"))
     assert not is_declared('{"from":"image"}')
@@ -323,10 +332,10 @@ async def test_only_a_configuration_from_the_desired_state_counts_as_declared(
 
 
 def test_an_oversized_report_loses_only_the_largest_configuration(tmp_path: Path) -> None:
-    large = Measured(config=json.dumps({"text": "x" * MAX_STATE_BYTES}))
+    large = Measurement(config=json.dumps({"text": "x" * MAX_STATE_BYTES}))
 
     db, gateway = (
-        Node(tmp_path, "db").report(db=Measured(config='{"a":1}'), gateway=large).components
+        Node(tmp_path, "db").report(db=Measurement(config='{"a":1}'), gateway=large).components
     )
 
     assert dict(db.configuration) == {"a": 1}

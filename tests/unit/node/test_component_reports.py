@@ -9,7 +9,7 @@ import pytest
 
 from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import Measured, Record, Target, Update, write_record
+from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update, write_record
 from souverix.node.work.components import STEADY_S, Components, SteadyValues
 from souverix.v1 import node_pb2
 
@@ -18,12 +18,12 @@ FAILED, UNKNOWN = node_pb2.RUNTIME_HEALTH_FAILED, node_pb2.RUNTIME_HEALTH_UNKNOW
 UNSPECIFIED = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 
 
-def components(path: Path, **measured: Measured) -> Components:
+def components(path: Path, **measured: Measurement) -> Components:
     """Components with these measurements. The updating process runs: its lock is held by the caller."""
     for name, each in measured.items():
         directory = path / "components" / name
         directory.mkdir(parents=True)
-        write_record(directory, Record(measured=each))
+        write_record(directory, ComponentRecord(measured=each))
     declared = {name: ComponentSettings(updater="files") for name in measured}
     return Components(path, declared)
 
@@ -57,7 +57,7 @@ def test_a_node_is_as_healthy_as_the_worst_of_host_and_components(
     gateway: str,
     expected: node_pb2.RuntimeHealth,
 ) -> None:
-    known = components(tmp_path, gateway=Measured(version="1", health=gateway))
+    known = components(tmp_path, gateway=Measurement(version="1", health=gateway))
     state = described(known, host)
     assert (state.runtime.health, state.components[0].version) == (expected, "1")
 
@@ -65,8 +65,8 @@ def test_a_node_is_as_healthy_as_the_worst_of_host_and_components(
 @pytest.mark.usefixtures("_updated")
 def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -> None:
     gateway, modem = (
-        Measured(version="1", config='{"a":1}'),
-        Measured(version="7", config='{"b":2}'),
+        Measurement(version="1", config='{"a":1}'),
+        Measurement(version="7", config='{"b":2}'),
     )
 
     state = described(components(tmp_path, gateway=gateway, modem=modem), OK)
@@ -78,7 +78,7 @@ def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -
 
 
 def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) -> None:
-    state = described(components(tmp_path, gateway=Measured(version="1", health="ok")), OK)
+    state = described(components(tmp_path, gateway=Measurement(version="1", health="ok")), OK)
     assert (state.runtime.health, state.runtime.health_reason) == (
         UNKNOWN,
         "gateway: no process updates the components",
@@ -86,7 +86,7 @@ def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) ->
 
 
 def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path) -> None:
-    known = components(tmp_path, gateway=Measured(version="1"))
+    known = components(tmp_path, gateway=Measurement(version="1"))
     standing = Target(version="1")
     known.set_target("gateway", standing)
     assert known.persistent_target("gateway") == standing
@@ -97,7 +97,7 @@ def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path
 
 
 def test_content_is_needed_only_for_another_version(tmp_path: Path) -> None:
-    known = components(tmp_path, gateway=Measured(version="1"))
+    known = components(tmp_path, gateway=Measurement(version="1"))
     digest = "a" * 64
     assert not known.missing_content("gateway", Target(version="1", payload=f"sha256:{digest}"))
     wanted = Target(version="2", payload=f"sha256:{digest}")
@@ -115,17 +115,17 @@ async def test_an_attestation_waits_for_the_first_inspection(
 ) -> None:
     """Otherwise the node would say that it has no configuration."""
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
-    known = components(tmp_path, gateway=Measured(version="1", config="{}"))
+    known = components(tmp_path, gateway=Measurement(version="1", config="{}"))
     directory = tmp_path / "components/gateway"
-    write_record(directory, Record())
+    write_record(directory, ComponentRecord())
     waiting = asyncio.create_task(known.configurations())
     await asyncio.sleep(0)
     assert not waiting.done()
-    write_record(directory, Record(measured=Measured(config="{}")))
+    write_record(directory, ComponentRecord(measured=Measurement(config="{}")))
     assert await waiting == {"gateway": "{}"}
 
     monkeypatch.setattr("souverix.node.work.components.INSPECTION_WAIT_S", 0)
-    write_record(directory, Record(problem="no such tool"))
+    write_record(directory, ComponentRecord(problem="no such tool"))
     assert await known.configurations() == {"gateway": None}
 
 
@@ -145,19 +145,19 @@ async def test_a_changed_value_is_reported_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
-    known = components(tmp_path, gateway=Measured(values={"certificate_end": "2027-03-01"}))
+    known = components(tmp_path, gateway=Measurement(values={"certificate_end": "2027-03-01"}))
     stop = asyncio.Event()
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
         tasks.create_task(known.run(stop, stop.set, lambda name, update: None))
         await asyncio.sleep(0)  # It has read the first values.
-        renewed = Measured(values={"certificate_end": "2028-03-01"})
-        write_record(tmp_path / "components/gateway", Record(measured=renewed))
+        renewed = Measurement(values={"certificate_end": "2028-03-01"})
+        write_record(tmp_path / "components/gateway", ComponentRecord(measured=renewed))
     assert stop.is_set()
 
 
 @pytest.mark.usefixtures("_updated")
 async def test_updates_that_ended_without_the_agent_are_told_once(tmp_path: Path) -> None:
-    known = components(tmp_path, gateway=Measured(version="1"))
+    known = components(tmp_path, gateway=Measurement(version="1"))
     told: list[str] = []
 
     async def start_after(*versions: str) -> None:
@@ -165,7 +165,7 @@ async def test_updates_that_ended_without_the_agent_are_told_once(tmp_path: Path
             Update(target=Target(version=version), previous=Target(), start_us=int(version))
             for version in versions
         )
-        write_record(tmp_path / "components/gateway", Record(history=history))
+        write_record(tmp_path / "components/gateway", ComponentRecord(history=history))
         stop = asyncio.Event()
         stop.set()
         await known.run(stop, lambda: None, lambda name, update: told.append(update.target.version))
@@ -181,7 +181,7 @@ async def test_a_command_fails_if_nothing_updates_the_component(
 ) -> None:
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
     monkeypatch.setattr("souverix.node.work.components.MAX_UPDATER_DOWN_S", 0)
-    known = components(tmp_path, gateway=Measured(version="1"))
+    known = components(tmp_path, gateway=Measurement(version="1"))
     standing = Target(version="1")
     with pytest.raises(UpdateFailed, match="no process updates the components"):
         await known.update_to("gateway", Target(version="2", command="c1", standing=standing))
@@ -190,7 +190,7 @@ async def test_a_command_fails_if_nothing_updates_the_component(
 
 @pytest.mark.usefixtures("_updated")
 def test_an_update_whose_content_is_not_here_yet_is_reported(tmp_path: Path) -> None:
-    known = components(tmp_path, gateway=Measured(version="1"))
+    known = components(tmp_path, gateway=Measurement(version="1"))
     target = Target(version="2", payload="sha256:2")
     known.fetching["gateway"] = Update(
         target=target, previous=Target(), reason="the link is closed"
@@ -201,7 +201,7 @@ def test_an_update_whose_content_is_not_here_yet_is_reported(tmp_path: Path) -> 
 
 
 def test_what_has_arrived_of_the_next_version_is_not_deleted(tmp_path: Path) -> None:
-    known = components(tmp_path, gateway=Measured(version="1"))
+    known = components(tmp_path, gateway=Measurement(version="1"))
     payloads = known.payloads("gateway")
     payloads.mkdir()
     one, two, three = (digit * 64 for digit in "123")

@@ -8,8 +8,8 @@ import pytest
 
 from souverix.node.settings import checked
 from souverix.node.tunnels.log_sources import command_for
-from souverix.node.updates.declaration import Declared
-from souverix.node.updates.installation import Installation, Setup, Setups
+from souverix.node.updates.declaration import UpdaterServiceSettings
+from souverix.node.updates.installation import Installation, ReleaseSetup, ReleaseSetups
 from souverix.tunnels.frames import TunnelError
 from souverix.v1.tunnel_pb2 import TunnelRequest
 
@@ -38,8 +38,10 @@ def test_components_and_applications_have_logs(tmp_path: Path, name: str, argume
         applications={"directory": str(tmp_path)},
         tunnels={"logs": {"db": "/var/log/db"}},
     )
-    setup = Setup(updater="systemd", environment={"UNIT": "redis.service"})
-    Installation("added", Declared(applications=settings.applications)).write(Setups(current=setup))
+    setup = ReleaseSetup(updater="systemd", environment={"UNIT": "redis.service"})
+    Installation("added", UpdaterServiceSettings(applications=settings.applications)).write(
+        ReleaseSetups(current=setup)
+    )
     assert argument in command_for(
         settings, TunnelRequest(logs={"component": name}, role_checked=True)
     )

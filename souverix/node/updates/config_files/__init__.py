@@ -1,1 +1,1 @@
-"""Configuration files from templates (decision 150). Only a component with templates or a manifest imports this."""
+"""Configuration files rendered from templates. Imported only for components that have templates or a manifest."""

@@ -1,8 +1,13 @@
-"""Stages, writes, measures and restores the files of one component.
+"""Stages, writes, inspects and restores a component's rendered configuration files.
 
-Each update makes a generation: all files, as they are to be. A way back writes an earlier generation, and needs no
-template, secret or validation. The journal is written before the files, so each step can be repeated after a crash.
-With keys in a TPM, the journal has the generations with secrets only encrypted.
+Each update creates a generation: a snapshot of all rendered files. A rollback writes an earlier generation, so it needs
+no templates, secrets or validation.
+
+Invariant: the journal is written before the files, so every step can be repeated after a crash. For example, before a
+template first replaces `nginx.conf`, the journal records both the new generation and the original file. After a crash,
+`apply` can finish the change, or a rollback can restore the original.
+
+On a TPM-backed node, generations that contain secrets are encrypted in the journal. The design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -18,11 +23,11 @@ from typing import TYPE_CHECKING, Any
 
 from souverix.node.host.erasing import overwrite_if_unlinked
 from souverix.node.updates.config_files.directory import Directory, File, SecretFile
-from souverix.node.updates.config_files.sources import Sources
+from souverix.node.updates.config_files.sources import TemplateSources
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.file_states import MeasuredFiles
-from souverix.node.updates.records import Measured, Record, Target, Update
-from souverix.node.updates.updater import EXIT_REFUSED, EXIT_TEMPFAIL, CallResult, failure_of
+from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
+from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, error_to_result
 from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, labels_among
 from souverix.settings.declaration import from_table
 from souverix.settings.directories import overlaps
@@ -34,16 +39,16 @@ from souverix.trust.secret_values import PREFIX
 if TYPE_CHECKING:
     from souverix.node.updates.config_files.secret_directory import SecretDirectory
 
-#: Runs a shell script in a directory, with more variables.
+#: Runs a shell script in a directory, with additional environment variables.
 RunScript = Callable[[Path, Path, dict[str, str]], CallResult]
 
-#: Stands for a generation whose key is gone. It is stale, so the templates are filled again.
+#: Placeholder for a generation whose decryption key is lost. It is stale, so the templates are rendered again.
 _LOST = {"id": "lost"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Generation:
-    #: Random. Empty: the one before the first template.
+    #: A random ID. Empty for the initial state, before any template was rendered.
     id: str = ""
     #: `Sources.digest`.
     sources: str = ""
@@ -51,9 +56,9 @@ class _Generation:
     label_names: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict)
     is_private: bool = False
-    #: The version with which it was staged. Empty: the release stayed.
+    #: The version that was staged with this generation, or empty if the release did not change.
     version: str = ""
-    #: For the updater's `apply`.
+    #: Environment variables for the updater's `apply`.
     variables: dict[str, str] = field(default_factory=dict)
 
 
@@ -62,15 +67,15 @@ class _Journal:
     directory: str
     current: _Generation = field(default_factory=_Generation)
     staged: _Generation | None = None
-    #: Those to which an update can go back.
+    #: The generations that an update can roll back to.
     earlier: tuple[_Generation, ...] = ()
-    #: The paths that may have been written, and the files that were there before.
+    #: The paths that may have been written, and the original files at those paths.
     written: tuple[str, ...] = ()
     originals: dict[str, File] = field(default_factory=dict)
 
 
 class ConfigFiles:
-    """The files of one component. Raises OSError, and ValueError if the journal in `work` is damaged."""
+    """One component's rendered files. Raises OSError, or ValueError if the journal in `work` is corrupt."""
 
     def __init__(
         self, settings: ComponentSettings, work: Path, secret: SecretDirectory | None = None
@@ -85,41 +90,45 @@ class ConfigFiles:
         self._journal = _Journal(directory=settings.config_directory)
         if self._file.exists():
             try:
-                found = from_table(
-                    _Journal, _changed(json.loads(self._file.read_bytes()), self._decrypted)
+                stored_journal = from_table(
+                    _Journal, _map_generations(json.loads(self._file.read_bytes()), self._decrypted)
                 )
-            except (ValueError, TypeError, KeyError):  # Its text can show a secret.
-                raise ValueError(f"{self._file} is damaged: delete it") from None
+            except (ValueError, TypeError, KeyError):  # The error message could contain a secret.
+                raise ValueError(f"{self._file} is corrupt; delete it") from None
             if secret is not None and self._has_secrets_in_clear:
                 with overwrite_if_unlinked(self._file):
-                    self._store(found)
+                    self._store(stored_journal)
                 shutil.rmtree(work / "candidate", ignore_errors=True)
-            # A directory that the owner no longer allows is left as it is.
-            if found.directory == settings.config_directory:
-                self._journal = found
+            # If `config_directory` has changed, leave the old directory untouched.
+            if stored_journal.directory == settings.config_directory:
+                self._journal = stored_journal
         #: The labels on which the result of `stage` depends.
         self.label_names: tuple[str, ...] = ()
 
     def move_secrets(self, *, needs_restart: bool) -> None:
-        """Moves the files with secrets from the disk to tmpfs."""
+        """Moves files that contain secrets from disk to tmpfs."""
         if self._secret is not None and self.is_private:
             for path in self._journal.current.files:
                 self._secret.take(self._directory, path, needs_restart=needs_restart)
 
-    def measure(self, measured: Measured, release: Path | None, record: Record) -> Measured:
-        """Adds the files to what the updater measured, and forgets the generations that no update needs."""
+    def measure(
+        self, measured: Measurement, release: Path | None, record: ComponentRecord
+    ) -> Measurement:
+        """Adds the state of the rendered files to `measured`, and drops generations that no update needs."""
         journal, current = self._journal, self._journal.current
-        needed = {each.previous.generation for each in (record.update, record.soaking) if each}
-        earlier = tuple(each for each in journal.earlier if each.id in needed)
+        needed_ids = {
+            update.previous.generation for update in (record.update, record.soaking) if update
+        }
+        earlier = tuple(generation for generation in journal.earlier if generation.id in needed_ids)
         staged = journal.staged if record.update else None
         try:
             self._write(replace(journal, earlier=earlier, staged=staged))
-        except OSError:  # A full disk must not keep a component from being inspected.
+        except OSError:  # A full disk must not prevent inspections.
             self._journal = journal
         try:
-            sources = Sources(self._settings, release, measured.config)
+            sources = TemplateSources(self._settings, release, measured.config)
             paths, is_stale = sources.paths, sources.digest != current.sources
-        except (OSError, ValueError):  # The update that follows says why.
+        except (OSError, ValueError):  # The resulting update reports the error.
             paths, is_stale = [MANIFEST_FILE], True
         files = MeasuredFiles(
             paths=tuple(sorted({*paths, *journal.written})),
@@ -141,33 +150,48 @@ class ConfigFiles:
         *,
         is_pinned: bool,
     ) -> CallResult:
-        """Fills the templates, and has the files validated. `config` has its secrets in clear."""
+        """Renders the templates, validates the result, and records it as the staged generation.
+
+        Args:
+            desired: The target to stage. Its version is empty if only the configuration changes.
+            update: The update in progress.
+            release: The directory of the unpacked release, if any.
+            config: The configuration as canonical JSON, with secrets in plaintext.
+            run: Runs the validation script.
+            is_pinned: Whether the component has pinned signers. If so, policy templates must match `policy_files`.
+        """
         self._write(replace(self._journal, staged=None))
         try:
-            sources = Sources(self._settings, release, config)
+            sources = TemplateSources(self._settings, release, config)
             if not (sources.paths or self._journal.written):
                 return CallResult(0, "")
             self._check_directory(release)
             is_private = PREFIX in (desired.config or update.previous.config)
-            new = self._rendered(sources, desired, is_pinned=is_pinned, is_private=is_private)
-            result = self._validate(sources, new, run)
+            generation = self._rendered(
+                sources, desired, is_pinned=is_pinned, is_private=is_private
+            )
+            result = self._validate(sources, generation, run)
         except RendererFailed as error:
             return CallResult(EXIT_TEMPFAIL, str(error))
         except (OSError, ValueError, OverflowError) as error:
-            return failure_of(error)
+            return error_to_result(error)
         if result.exit_code:
-            code = result.exit_code if result.exit_code < 0 else EXIT_REFUSED
-            return CallResult(code, f"the new files are not valid: {result.reason}")
+            code = result.exit_code if result.exit_code < 0 else EXIT_REJECTED
+            return CallResult(code, f"configuration validation failed: {result.reason}")
         if not desired.version and not update.was_unwell:
-            is_same = new.sources == self._journal.current.sources
-            is_same = is_same and not self._directory.differing(self._files_of(new))
-            reload = {"SOUVERIX_RELOAD": ":" if is_same else sources.manifest.reload}
-            new = replace(new, variables=_variables(sources, self._directory.path) | reload)
-        self._write(replace(self._journal, staged=new))
+            is_unchanged = generation.sources == self._journal.current.sources
+            is_unchanged = is_unchanged and not self._directory.differing(
+                self._files_of(generation)
+            )
+            reload = {"SOUVERIX_RELOAD": ":" if is_unchanged else sources.manifest.reload}
+            generation = replace(
+                generation, variables=_script_variables(sources, self._directory.path) | reload
+            )
+        self._write(replace(self._journal, staged=generation))
         return result
 
     def apply(self, desired: Target) -> dict[str, str]:
-        """Writes the staged files, unless they are of a release that is not admitted. Returns variables for `apply`."""
+        """Writes the staged files, unless they belong to another release. Returns environment variables for `apply`."""
         staged = self._journal.staged
         if staged is None or staged.version not in ("", desired.version) or desired.is_restart:
             return {}
@@ -175,15 +199,15 @@ class ConfigFiles:
         return staged.variables
 
     def restore(self, generation: str) -> None:
-        """Writes the files of an earlier generation. One that is lost leaves the present ones, which are stale then."""
-        for each in (_Generation(), self._journal.current, *self._journal.earlier):
-            if each.id == generation:
-                self._put_in_force(each)
+        """Restores an earlier generation. If that generation is lost, the current files remain and become stale."""
+        for candidate in (_Generation(), self._journal.current, *self._journal.earlier):
+            if candidate.id == generation:
+                self._put_in_force(candidate)
                 return
 
     @property
     def is_private(self) -> bool:
-        """Whether the files in force were made from a configuration with secrets."""
+        """Whether the active files were rendered from a configuration that contains secrets."""
         return self._journal.current.is_private
 
     def _files_of(self, generation: _Generation) -> dict[str, File | None]:
@@ -195,19 +219,25 @@ class ConfigFiles:
     def _check_directory(self, release: Path | None) -> None:
         directory = self._directory.path
         if not self._settings.config_directory:
-            raise ValueError("it has templates: set its config_directory in the node's settings")
+            raise ValueError(
+                "the component has templates but no config_directory; set it in the node's configuration file"
+            )
         for other in filter(None, (release, self._work.parents[1], self._settings.program)):
             if overlaps(directory, other):
-                raise ValueError(f"config_directory overlaps with {other}: set another one")
+                raise ValueError(
+                    f"config_directory overlaps with {other}; choose another directory"
+                )
         if not os.access(directory if directory.exists() else directory.parent, os.W_OK):
-            raise ValueError(f"{directory} cannot be written: create it for the updating process")
+            raise ValueError(
+                f"{directory} is not writable; create it and give the updater service write access"
+            )
 
     def _rendered(
-        self, sources: Sources, desired: Target, *, is_pinned: bool, is_private: bool
+        self, sources: TemplateSources, desired: Target, *, is_pinned: bool, is_private: bool
     ) -> _Generation:
         templates = sources.templates(is_pinned=is_pinned)
         labels = self._journal.current.labels if desired.labels is None else desired.labels
-        self.label_names = (ALL_LABELS,)  # Any label can be the one that is missing.
+        self.label_names = (ALL_LABELS,)  # If rendering fails, a change to any label could fix it.
         rendered = render(templates, sources.values, labels)
         self.label_names = rendered.labels
         files = {
@@ -224,19 +254,21 @@ class ConfigFiles:
             version=desired.version,
         )
 
-    def _validate(self, sources: Sources, new: _Generation, run: RunScript) -> CallResult:
-        """Even without a command, writing a copy shows whether the files can get their owners."""
+    def _validate(
+        self, sources: TemplateSources, generation: _Generation, run: RunScript
+    ) -> CallResult:
+        """Validates the new files in a scratch copy. Without a validation command, only checks ownership can be set."""
         scratch = self._secret.scratch if self._secret else self._work
         copy, script = scratch / "candidate", self._work / "validate"
         shutil.rmtree(copy, ignore_errors=True)
         try:
             if sources.manifest.validate:
                 self._directory.copy_to(copy)
-            Directory(copy).write(self._files_of(new))
+            Directory(copy).write(self._files_of(generation))
             if not sources.manifest.validate:
                 return CallResult(0, "")
             script.write_text(sources.manifest.validate, "utf-8")
-            result = run(script, copy, _variables(sources, copy))
+            result = run(script, copy, _script_variables(sources, copy))
         finally:
             shutil.rmtree(copy, ignore_errors=True)
         return replace(result, output=result.output.replace(f"{copy}/", ""))
@@ -244,20 +276,30 @@ class ConfigFiles:
     def _original(self, path: str) -> File | None:
         if path in self._journal.written:
             return self._journal.originals.get(path)
-        found = self._directory.read(path)
-        return None if isinstance(found, SecretFile) else found
+        file = self._directory.read(path)
+        return None if isinstance(file, SecretFile) else file
 
-    def _put_in_force(self, new: _Generation) -> None:
-        before = self._journal
-        originals = {path: file for path in new.files if (file := self._original(path))}
-        earlier = tuple(each for each in (*before.earlier, before.current) if each.id != new.id)
-        after = replace(
-            before, current=new, earlier=earlier, written=(*sorted(new.files),), originals=originals
+    def _put_in_force(self, new_generation: _Generation) -> None:
+        old_journal = self._journal
+        originals = {path: file for path in new_generation.files if (file := self._original(path))}
+        earlier = tuple(
+            generation
+            for generation in (*old_journal.earlier, old_journal.current)
+            if generation.id != new_generation.id
         )
-        written = tuple(sorted({*before.written, *new.files}))
-        self._write(replace(after, written=written, originals=before.originals | originals))
-        self._directory.write(self._files_of(new))
-        self._write(after)
+        new_journal = replace(
+            old_journal,
+            current=new_generation,
+            earlier=earlier,
+            written=(*sorted(new_generation.files),),
+            originals=originals,
+        )
+        written = tuple(sorted({*old_journal.written, *new_generation.files}))
+        self._write(
+            replace(new_journal, written=written, originals=old_journal.originals | originals)
+        )
+        self._directory.write(self._files_of(new_generation))
+        self._write(new_journal)
 
     def _write(self, journal: _Journal) -> None:
         if journal != self._journal:
@@ -265,9 +307,9 @@ class ConfigFiles:
             self._journal = journal
 
     def _store(self, journal: _Journal) -> None:
-        for left_over in temporary_files_in(self._work):
-            left_over.unlink()
-        table = _changed(asdict(journal), self._encrypted)
+        for temporary_file in temporary_files_in(self._work):
+            temporary_file.unlink()
+        table = _map_generations(asdict(journal), self._encrypted)
         write_durably(self._file, json.dumps(table).encode(), private=True)
 
     def _encrypted(self, generation: Any) -> Any:
@@ -287,14 +329,14 @@ class ConfigFiles:
             return _LOST
 
 
-def _changed(journal: Any, change: Callable[[Any], Any]) -> Any:
-    """Returns the table of a journal, with each generation changed."""
+def _map_generations(journal: Any, transform: Callable[[Any], Any]) -> Any:
+    """Returns a serialized journal with `transform` applied to each generation."""
     return journal | {
-        "current": change(journal["current"]),
-        "staged": journal["staged"] and change(journal["staged"]),
-        "earlier": [*map(change, journal["earlier"])],
+        "current": transform(journal["current"]),
+        "staged": journal["staged"] and transform(journal["staged"]),
+        "earlier": [*map(transform, journal["earlier"])],
     }
 
 
-def _variables(sources: Sources, directory: Path) -> dict[str, str]:
+def _script_variables(sources: TemplateSources, directory: Path) -> dict[str, str]:
     return {"SOUVERIX_FILES": str(directory), "SOUVERIX_RELEASE": str(sources.release or "")}

@@ -1,4 +1,4 @@
-"""What the files of a component are made from: its release, its configuration, and its owner's settings."""
+"""The inputs for rendering a component's files: its release, its configuration and its node-local settings."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from souverix.manifest.declaration import (
 )
 from souverix.node.updates.config_files.directory import Directory, File
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.pin_files import why_unprotected
+from souverix.node.updates.pin_files import find_unsafe_permissions
 from souverix.settings.config_files import MANIFEST_FILE
 
 
-class Sources:
+class TemplateSources:
     """The templates and values of a component. The constructor and all methods raise ValueError and OSError."""
 
     def __init__(self, settings: ComponentSettings, release: Path | None, config: str) -> None:
-        """`release` is the directory of an unpacked release. `config` is canonical JSON with its secrets in clear."""
+        """`release` is the directory of an unpacked release. `config` is canonical JSON with secrets in plaintext."""
         self.release = release
         manifest, self._of_release = Manifest(), {}
         if release is not None and os.path.lexists(release / MANIFEST_FILE):
-            manifest = parse_manifest(_text(release, MANIFEST_FILE))
-            for path, each in manifest.files.items():
-                if each.template:
-                    self._of_release[path] = _text(release, each.template)
+            manifest = parse_manifest(_read_release_file(release, MANIFEST_FILE))
+            for path, spec in manifest.files.items():
+                if spec.template:
+                    self._of_release[path] = _read_release_file(release, spec.template)
         self.manifest = replace(
             manifest,
             validate=settings.validate or manifest.validate,
@@ -43,46 +43,49 @@ class Sources:
         )
         self._of_policy, self.values = split_configuration(json.loads(config or "{}"))
         self.paths = sorted({*self._of_release, *self._of_policy})
-        modes = [(path, each.mode, each.owner, each.group) for path, each in manifest.files.items()]
+        modes = [(path, spec.mode, spec.owner, spec.group) for path, spec in manifest.files.items()]
         inputs = json.dumps([self._of_release, modes, config]).encode()
-        #: Equal for sources that give the same files. Empty: they give none. It must not leave the work directory.
+        #: A digest of the rendering inputs, or empty if there are no templates. It covers plaintext secrets, so it must
+        #: not leave the work directory.
         self.digest = hashlib.sha256(inputs).hexdigest() if self.paths else ""
 
     def templates(self, *, is_pinned: bool) -> dict[str, str]:
-        """Returns all templates by path, if the policy may give those that it gives."""
+        """Returns all templates by path. Raises ValueError if a policy template is not allowed."""
         allowed = self.manifest.policy_files
         return merge_templates(
             self._of_release, self._of_policy, allowed if allowed or is_pinned else None
         )
 
     def file(self, path: str, text: str, original: File | None, *, is_private: bool) -> File:
-        """Returns a file with the mode and owner of the manifest, or else of the `original`. Raises ValueError."""
-        declared = self.manifest.files.get(path, FileDeclaration())
-        like = original or File(content="", mode=0o644, uid=os.geteuid(), gid=os.getegid())
-        if like.mode & 0o111:
+        """Builds a file with the mode and owner from the manifest, defaulting to `original`'s. Raises ValueError."""
+        spec = self.manifest.files.get(path, FileDeclaration())
+        defaults = original or File(content="", mode=0o644, uid=os.geteuid(), gid=os.getegid())
+        if defaults.mode & 0o111:
             raise ValueError(
-                f"{path} is executable on the node, and no template replaces a program"
+                f"{path} is executable on the node; templates cannot replace executables"
             )
-        owner, group = declared.owner or str(like.uid), declared.group or str(like.gid)
+        owner, group = spec.owner or str(defaults.uid), spec.group or str(defaults.gid)
         try:
             uid = int(owner) if owner.isdecimal() else pwd.getpwnam(owner).pw_uid
             gid = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
         except KeyError as error:
-            raise ValueError(f"{path}: the node has no user or group {owner}:{group}") from error
-        mode = int(declared.mode, 8) if declared.mode else like.mode
+            raise ValueError(
+                f"{path}: user or group {owner}:{group} does not exist on the node"
+            ) from error
+        mode = int(spec.mode, 8) if spec.mode else defaults.mode
         mode &= 0o660 if is_private else 0o664
         return File(content=text.encode().decode("latin-1"), mode=mode, uid=uid, gid=gid)
 
 
-def _text(release: Path, path: str) -> str:
+def _read_release_file(release: Path, path: str) -> str:
     release = release.resolve()
     file = Directory(release).read(path)
     if file is None:
         raise ValueError(f"{MANIFEST_FILE}: the template {path} is not in the release")
-    # Root runs the commands of the manifest.
-    if os.geteuid() == 0 and (problem := why_unprotected(release / path, 0)):
+    # The manifest's commands run as root, so only root may be able to modify the release.
+    if os.geteuid() == 0 and (problem := find_unsafe_permissions(release / path, 0)):
         raise ValueError(f"the release cannot be trusted: {problem}")
     try:
         return file.content.encode("latin-1").decode()
     except UnicodeDecodeError as error:
-        raise ValueError(f"{path} must be text in UTF-8") from error
+        raise ValueError(f"{path} must be UTF-8 text") from error

@@ -14,14 +14,14 @@ import pytest
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import PAYLOADS_DIRECTORY, ComponentSettings
 from souverix.node.updates.records import (
-    RESTART,
-    Measured,
-    Record,
+    RESTART_PREFIX,
+    ComponentRecord,
+    Measurement,
     Target,
     read_record,
     write_record,
 )
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 
 # A longer pause means that there is nothing to do but the next inspection.
 IDLE_S = 29.0
@@ -61,11 +61,11 @@ class Gateway:
         self.directory.joinpath(PAYLOADS_DIRECTORY, digest).write_bytes(content)
         return f"sha256:{digest}"
 
-    def set_target(self, version: str, payload: str, config: str) -> tuple[State, str]:
+    def set_target(self, version: str, payload: str, config: str) -> tuple[UpdateState, str]:
         """Sets a target. Returns how the update ended, and why."""
         return self.bring_to(Target(version=version, payload=payload, config=config))
 
-    def bring_to(self, target: Target) -> tuple[State, str]:
+    def bring_to(self, target: Target) -> tuple[UpdateState, str]:
         """Does the same for any target."""
         write_record(self.directory, target)
         while (pause_s := self.component.step()) < IDLE_S:
@@ -75,12 +75,12 @@ class Gateway:
         return last.state, last.reason
 
     @property
-    def record(self) -> Record:
-        return read_record(self.directory, Record) or Record()
+    def record(self) -> ComponentRecord:
+        return read_record(self.directory, ComponentRecord) or ComponentRecord()
 
     @property
-    def measured(self) -> Measured:
-        return self.record.measured or Measured()
+    def measured(self) -> Measurement:
+        return self.record.measured or Measurement()
 
     @property
     def state(self) -> tuple[str, str]:
@@ -91,22 +91,25 @@ class Gateway:
 
 def test_updates_end_as_they_should(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
-    assert gateway.set_target("1.0", gateway.store("program"), '{"port":1}')[0] == State.SUCCEEDED
+    assert (
+        gateway.set_target("1.0", gateway.store("program"), '{"port":1}')[0]
+        == UpdateState.SUCCEEDED
+    )
     assert gateway.state == ("releases/1.0", '{"port":1}')
 
     assert (
         gateway.set_target("2.0", gateway.store("program", "new"), '{"port":2}')[0]
-        == State.SUCCEEDED
+        == UpdateState.SUCCEEDED
     )
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
     state, reason = gateway.set_target("3.0", gateway.store("program", "broken"), '{"port":3}')
-    assert state == State.ROLLED_BACK
+    assert state == UpdateState.ROLLED_BACK
     assert "it is broken" in reason
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
     state, reason = gateway.set_target("4.0", gateway.store_bytes(b"no archive"), '{"port":4}')
-    assert state == State.FAILED
+    assert state == UpdateState.FAILED
     assert "this is not a tar archive" in reason
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
@@ -116,8 +119,8 @@ def test_the_release_that_came_with_the_machine_needs_no_content(tmp_path: Path)
     gateway.place.joinpath("releases/1.0").mkdir(parents=True)
     gateway.place.joinpath("current").symlink_to("releases/1.0")
     for version in ("2.0", "2.1"):
-        assert gateway.set_target(version, gateway.store(version), "{}")[0] == State.SUCCEEDED
-    assert gateway.set_target("1.0", "", "{}")[0] == State.SUCCEEDED
+        assert gateway.set_target(version, gateway.store(version), "{}")[0] == UpdateState.SUCCEEDED
+    assert gateway.set_target("1.0", "", "{}")[0] == UpdateState.SUCCEEDED
     assert gateway.state == ("releases/1.0", "{}")
 
 
@@ -127,8 +130,8 @@ def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
     running = gateway.place / "running"
     for command in ("1", "2"):
         running.unlink()
-        restart = Target(version="1.0", command=f"{RESTART}{command}")
-        assert gateway.bring_to(restart)[0] == State.SUCCEEDED
+        restart = Target(version="1.0", command=f"{RESTART_PREFIX}{command}")
+        assert gateway.bring_to(restart)[0] == UpdateState.SUCCEEDED
         assert gateway.state == ("releases/1.0", '{"port":1}')
         running.write_text("the same process")
         gateway.bring_to(restart)
@@ -140,8 +143,8 @@ def test_a_restart_that_fails_is_no_success(tmp_path: Path) -> None:
     gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
     gateway.place.joinpath("running").unlink()
     gateway.place.joinpath("running").mkdir()
-    state, reason = gateway.bring_to(Target(command=f"{RESTART}1"))
-    assert state == State.STUCK
+    state, reason = gateway.bring_to(Target(command=f"{RESTART_PREFIX}1"))
+    assert state == UpdateState.STUCK
     assert "apply: " in reason
 
 
@@ -151,7 +154,7 @@ def test_damaged_files_are_put_right(tmp_path: Path) -> None:
     gateway.bring_to(target)
     for repairs in (1, 2):
         gateway.place.joinpath("current/program").write_text("changed")
-        assert gateway.bring_to(target)[0] == State.SUCCEEDED
+        assert gateway.bring_to(target)[0] == UpdateState.SUCCEEDED
         assert len(gateway.record.history) == 1 + repairs
         assert gateway.place.joinpath("current/program").read_text() == ""
         assert gateway.measured.digest == target.payload
@@ -172,9 +175,9 @@ def test_another_content_of_the_version_replaces_it_or_is_taken_back(tmp_path: P
     gateway = Gateway(tmp_path)
     second = gateway.store("program", "second")
     gateway.set_target("1.0", gateway.store("program"), "{}")
-    assert gateway.set_target("1.0", second, "{}")[0] == State.SUCCEEDED
+    assert gateway.set_target("1.0", second, "{}")[0] == UpdateState.SUCCEEDED
     assert gateway.measured.digest == second
-    assert gateway.set_target("1.0", gateway.store("broken"), "{}")[0] == State.ROLLED_BACK
+    assert gateway.set_target("1.0", gateway.store("broken"), "{}")[0] == UpdateState.ROLLED_BACK
     assert gateway.measured.digest == second
 
 
@@ -182,7 +185,7 @@ def test_a_damaged_release_is_still_a_way_back(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     gateway.set_target("1.0", gateway.store("program"), "{}")
     gateway.place.joinpath("current/program").unlink()
-    assert gateway.set_target("2.0", gateway.store("broken"), "{}")[0] == State.ROLLED_BACK
+    assert gateway.set_target("2.0", gateway.store("broken"), "{}")[0] == UpdateState.ROLLED_BACK
 
 
 @pytest.mark.parametrize("is_intact", [True, False])
@@ -221,7 +224,7 @@ def test_an_earlier_component_may_write_into_its_release_until_its_owner_says_wh
         assert len(gateway.record.history) == 1
 
     second = Target(version="2.0", payload=gateway.store("program", "log", "new"))
-    assert gateway.bring_to(second)[0] == State.SUCCEEDED
+    assert gateway.bring_to(second)[0] == UpdateState.SUCCEEDED
     assert (len(gateway.record.history), gateway.measured.digest) == (2, "")
 
     gateway = Gateway(tmp_path, RESTART=restart, MUTABLE="log")

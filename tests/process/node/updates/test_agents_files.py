@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from souverix.node.host.erasing import erase
-from souverix.node.updates.records import Record, Target, read_record, write_record
+from souverix.node.updates.records import ComponentRecord, Target, read_record, write_record
 from tools.lab.waiting import wait_until
 
 CONTENT = b"the content of version 2"
@@ -75,8 +75,8 @@ class Host:
         return file.read_text() if file.exists() else ""
 
     @property
-    def record(self) -> Record:
-        return read_record(self.component, Record) or Record()
+    def record(self) -> ComponentRecord:
+        return read_record(self.component, ComponentRecord) or ComponentRecord()
 
     def is_untouched(self) -> bool:
         found = {each.name: each.is_file() and each.read_text() for each in self.outside.iterdir()}

@@ -23,12 +23,12 @@ from souverix.node.updates.declaration import (
     WIPE_FILE,
     ApplicationSettings,
     ComponentSettings,
-    Declared,
-    applications_in,
+    UpdaterServiceSettings,
+    list_applications,
 )
-from souverix.node.updates.records import Record, Release, Target, Update, write_record
-from souverix.node.updates.states import State
-from souverix.node.updates.verifier import answer
+from souverix.node.updates.records import ComponentRecord, Release, Target, Update, write_record
+from souverix.node.updates.states import UpdateState
+from souverix.node.updates.verifier import handle_request
 from souverix.node.work.applications import ApplicationNames
 from souverix.node.work.components import Components
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
@@ -54,7 +54,7 @@ class Node:
 
     def start(self, secrets_directory: str = "") -> None:
         environment = {"DIRECTORY": str(self.apps / "taken/below"), "UNIT": "own"}
-        declared = Declared(
+        declared = UpdaterServiceSettings(
             components={"own": ComponentSettings(updater="systemd", environment=environment)},
             applications=ApplicationSettings(
                 updaters=("files",), directory=str(self.apps), start_timeout_s=15
@@ -107,22 +107,22 @@ class Node:
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     made, monotonic = Node(tmp_path), time.monotonic
     monkeypatch.setattr(time, "monotonic", lambda: monotonic() + made.now_s)
-    monkeypatch.setattr(verification, "_run_verifier", answer)
+    monkeypatch.setattr(verification, "_run_verifier", handle_request)
     return made
 
 
 def test_data_outlasts_a_removal_but_not_a_purge(node: Node) -> None:
     target, data = replace(node.release("1"), config='{"a":1}'), node.apps / "web/data/rows"
-    assert node.follow(target).state is State.SUCCEEDED
+    assert node.follow(target).state is UpdateState.SUCCEEDED
     assert (node.apps / "web/config.json").stat().st_mode & 0o077 == 0
     data.touch()
-    assert node.follow(Target(updater=REMOVED)).state is State.SUCCEEDED
+    assert node.follow(Target(updater=REMOVED)).state is UpdateState.SUCCEEDED
     assert node.files() == ["data"]
     assert not [*node.path.rglob("config.json")]
-    assert node.follow(target).state is State.SUCCEEDED
+    assert node.follow(target).state is UpdateState.SUCCEEDED
     assert data.exists()
     node.follow(Target(updater=REMOVED))
-    assert node.follow(Target(updater=PURGED)).state is State.SUCCEEDED
+    assert node.follow(Target(updater=PURGED)).state is UpdateState.SUCCEEDED
     assert not [*node.apps.rglob("web")]
     assert node.calls() == ["start web 1", "stop web 1"] * 2
 
@@ -134,10 +134,10 @@ def test_a_failed_release_is_taken_back_with_the_commands_of_the_one_before(
     if is_pinned:
         node.pins_file.write_text(pins(OWNER.pinned("*")))
     bad = node.release("2", application("web", "2", CHECK="false"))
-    assert node.follow(replace(bad, config="{}")).state is State.ROLLED_BACK
+    assert node.follow(replace(bad, config="{}")).state is UpdateState.ROLLED_BACK
     assert node.files() == ["data"]
     node.follow(node.release("1"))
-    assert node.follow(bad).state is State.ROLLED_BACK
+    assert node.follow(bad).state is UpdateState.ROLLED_BACK
     assert node.calls() == [
         "start web 2",
         "stop web 2",
@@ -182,9 +182,10 @@ def test_the_agent_cannot_choose_an_updater_or_skip_the_verification(node: Node)
     node.pins_file.write_text(pins(OWNER.pinned("own")))
     target = node.release("2")
     assert "no signer is pinned for web" in node.follow(target).reason
-    for state in (State.APPLYING, State.ROLLING_BACK, State.COMMITTING):
+    for state in (UpdateState.APPLYING, UpdateState.ROLLING_BACK, UpdateState.COMMITTING):
         write_record(
-            node.shared("web"), Record(update=Update(target=target, previous=target, state=state))
+            node.shared("web"),
+            ComponentRecord(update=Update(target=target, previous=target, state=state)),
         )
         node.start()
         node.follow(Target())
@@ -198,7 +199,7 @@ def test_a_restart_in_each_state_loses_nothing(node: Node) -> None:
             node.start()
             node.step()
             node.step()
-        assert node.follow(target).state is State.SUCCEEDED
+        assert node.follow(target).state is UpdateState.SUCCEEDED
     assert node.calls() == ["start web 1", "stop web 1"]
 
 
@@ -206,7 +207,7 @@ def test_a_lost_state_directory_removes_nothing_and_a_wipe_removes_all(node: Nod
     node.follow(node.release("1"))
     shutil.rmtree(node.state_dir)
     node.step()
-    assert (applications_in(node.state_dir), node.calls()) == (["web"], ["start web 1"])
+    assert (list_applications(node.state_dir), node.calls()) == (["web"], ["start web 1"])
     (node.state_dir / WIPE_FILE).touch()
     shutil.rmtree(node.state_dir / "components")
     node.step()
@@ -263,14 +264,17 @@ def test_a_soak_keeps_its_way_back_when_a_later_release_fails(node: Node) -> Non
     (node.apps / "web/data/ill").touch()
     while node.components["web"].record.soaking:
         node.step()
-    assert (node.follow(Target()).state, node.calls()[-1]) == (State.ROLLED_BACK, "start web 1")
+    assert (node.follow(Target()).state, node.calls()[-1]) == (
+        UpdateState.ROLLED_BACK,
+        "start web 1",
+    )
 
 
 def test_a_failed_configuration_keeps_the_commands_of_the_content_in_force(node: Node) -> None:
     node.follow(node.release("1"))
     rebuilt = node.release("1", application("web", "rebuilt", CHECK="! grep -s bad config.json"))
     node.follow(rebuilt)
-    assert node.follow(replace(rebuilt, config='{"bad":1}')).state is State.ROLLED_BACK
+    assert node.follow(replace(rebuilt, config='{"bad":1}')).state is UpdateState.ROLLED_BACK
     assert node.calls()[-1] == "start web rebuilt"
 
 
@@ -278,7 +282,7 @@ def test_files_are_still_managed_after_the_agent_has_lost_its_state(node: Node) 
     node.follow(replace(node.release("1"), config='{"souverix/files":{"site":"open"}}'))
     shutil.rmtree(node.state_dir)
     node.components["web"].step()
-    assert node.follow(Target(config="{}")).state is State.SUCCEEDED
+    assert node.follow(Target(config="{}")).state is UpdateState.SUCCEEDED
     assert not (node.apps / "web/config/site").exists()
     node.follow(Target(updater=REMOVED))
     assert not [*node.path.rglob("journal.json")]
@@ -291,7 +295,7 @@ def test_secrets_on_tmpfs_come_back_after_a_boot_and_go_with_the_application(
     TpmSecrets(node.state_dir, root, NodeKeys.create(new_tpm().tpm).secrets).prepare(is_needed=True)
     text = encrypted("open-sesame-now", NodeSecrets(node.state_dir).keys()[0].public_key(), ("a",))
     node.start(root)
-    assert node.follow(replace(release, config=f'{{"a":"{text}"}}')).state is State.SUCCEEDED
+    assert node.follow(replace(release, config=f'{{"a":"{text}"}}')).state is UpdateState.SUCCEEDED
     shutil.rmtree(f"{root}-updates")
     node.start(root)
     node.step()
@@ -300,7 +304,7 @@ def test_secrets_on_tmpfs_come_back_after_a_boot_and_go_with_the_application(
     assert modes == [0o755, 0o711, 0o711, 0o711], "programs of other users can follow a link"
     assert node.calls() == ["start web 1"] * 2
     assert not files_with(node.path, "open-sesame-now")
-    assert node.follow(Target(updater=REMOVED)).state is State.SUCCEEDED
+    assert node.follow(Target(updater=REMOVED)).state is UpdateState.SUCCEEDED
     assert not files_with(tmpfs_path, "open-sesame-now")
 
 
@@ -313,7 +317,7 @@ def test_the_hook_of_the_installed_release_postpones_a_change(node: Node) -> Non
     (release / "hook").write_text(HOOK)
     (release / "hook").chmod(0o755)
     archive = Path(shutil.make_archive(str(release), "tar", release))
-    assert node.follow(node.release("1", archive.read_bytes())).state is State.SUCCEEDED
+    assert node.follow(node.release("1", archive.read_bytes())).state is UpdateState.SUCCEEDED
     (node.apps / "web/busy").touch()
 
     write_record(node.shared("web"), target := node.release("2"))
@@ -322,4 +326,4 @@ def test_the_hook_of_the_installed_release_postpones_a_change(node: Node) -> Non
 
     assert node.components["web"].record.updates[0].reason == "web says not now: a call is on"
     (node.apps / "web/busy").unlink()
-    assert node.follow(target).state is State.SUCCEEDED
+    assert node.follow(target).state is UpdateState.SUCCEEDED

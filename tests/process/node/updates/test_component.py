@@ -13,12 +13,19 @@ from souverix.node.updates.comparison import MAX_REPEATS
 from souverix.node.updates.component import (
     MAX_INTERRUPTIONS,
     SHORT_TEMPFAIL_S,
-    TEMPFAIL_PAUSE_S,
+    TEMPFAIL_RETRY_S,
     Component,
 )
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import Record, Release, Target, Update, read_record, write_record
-from souverix.node.updates.states import FINAL, TRANSITIONS, Outcome, State
+from souverix.node.updates.records import (
+    ComponentRecord,
+    Release,
+    Target,
+    Update,
+    read_record,
+    write_record,
+)
+from souverix.node.updates.states import FINAL_STATES, TRANSITIONS, StateOutcome, UpdateState
 from souverix.trust.secret_values import encrypted
 
 #: A longer pause means that there is nothing to do but the next inspection.
@@ -94,7 +101,7 @@ class Program:
     def read(self, name: str) -> str:
         return (self.home / name).read_text().strip()
 
-    def set_target(self, target: Target) -> list[State]:
+    def set_target(self, target: Target) -> list[UpdateState]:
         """Writes a target, and returns how the updates since then ended, the newest first."""
         before = self.record.history
         write_record(self.directory, target)
@@ -109,8 +116,8 @@ class Program:
         return json.dumps(config, sort_keys=True, separators=(",", ":"))
 
     @property
-    def record(self) -> Record:
-        return read_record(self.directory, Record) or Record()
+    def record(self) -> ComponentRecord:
+        return read_record(self.directory, ComponentRecord) or ComponentRecord()
 
 
 @pytest.fixture
@@ -119,7 +126,7 @@ def program(tmp_path: Path) -> Program:
 
 
 def test_a_version_and_its_configuration_are_put_in_force_and_measured(program: Program) -> None:
-    assert program.set_target(Target(version="1", config='{"port":1}')) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1", config='{"port":1}')) == [UpdateState.SUCCEEDED]
     assert (program.read("version"), program.read("config.json")) == ("1", '{"port":1}')
     measured = program.record.measured
     assert measured is not None
@@ -134,37 +141,37 @@ def test_a_version_that_does_not_come_up_is_taken_back_and_not_tried_again(
 ) -> None:
     program.set_target(Target(version="1"))
     program.write("broken", "2")
-    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK]
+    assert program.set_target(Target(version="2")) == [UpdateState.ROLLED_BACK]
     assert program.read("version") == "1"
     assert program.record.history[0].reason == "it is failed: broken"
     program.start()
     assert program.set_target(Target(version="2")) == []
-    assert program.set_target(Target(version="3")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="3")) == [UpdateState.SUCCEEDED]
 
 
 def test_a_degraded_version_is_not_accepted_as_new_but_is_put_back(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("worn", "1")
     program.write("broken", "2")
-    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK]
+    assert program.set_target(Target(version="2")) == [UpdateState.ROLLED_BACK]
     program.write("worn", "3")
-    assert program.set_target(Target(version="3")) == [State.ROLLED_BACK]
+    assert program.set_target(Target(version="3")) == [UpdateState.ROLLED_BACK]
 
 
 def test_a_failed_verb_counts_only_if_the_version_is_not_there(program: Program) -> None:
     program.write("faults", "apply fails")
-    assert program.set_target(Target(version="1")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1")) == [UpdateState.SUCCEEDED]
 
 
 def test_an_updater_that_ends_its_own_process_is_not_called_for_ever(program: Program) -> None:
     program.set_target(Target(version="1"))
     target, previous = Target(version="2"), Target(version="1")
-    update = Update(target=target, previous=previous, state=State.APPLYING)
-    write_record(program.directory, Record(update=update))
+    update = Update(target=target, previous=previous, state=UpdateState.APPLYING)
+    write_record(program.directory, ComponentRecord(update=update))
     for _ in range(MAX_INTERRUPTIONS + 1):
         (program.directory / "running").write_text("the name of a call")
         program.start()
-    assert program.set_target(target) == [State.ROLLED_BACK]
+    assert program.set_target(target) == [UpdateState.ROLLED_BACK]
     assert "apply was interrupted 6 times" in program.record.history[0].reason
 
 
@@ -172,16 +179,18 @@ def test_a_component_that_cannot_be_put_back_is_stuck(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("broken", "2")
     program.write("faults", "rollback fails")
-    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK], "version 1 was measured"
+    assert program.set_target(Target(version="2")) == [UpdateState.ROLLED_BACK], (
+        "version 1 was measured"
+    )
     program.write("broken", "3")
     program.write("faults", "rollback does nothing")
-    assert program.set_target(Target(version="3")) == [State.STUCK]
+    assert program.set_target(Target(version="3")) == [UpdateState.STUCK]
     assert program.record.history[0].reason == "it is failed: broken; version 3 is there, not 1"
 
 
 def test_a_first_version_that_does_not_come_up_has_no_way_back(program: Program) -> None:
     program.write("broken", "1")
-    assert program.set_target(Target(version="1")) == [State.STUCK]
+    assert program.set_target(Target(version="1")) == [UpdateState.STUCK]
     assert program.record.history[0].reason == "it is failed: broken; there was nothing before it"
 
 
@@ -197,7 +206,7 @@ def test_a_component_is_inspected_while_its_update_waits(program: Program) -> No
     assert (record.measured.health, record.update is not None) == ("failed", True)
     (program.home / "wait").unlink()
     program.now_s += 30
-    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="2")) == [UpdateState.SUCCEEDED]
 
 
 def test_an_updater_that_does_not_measure_works_and_reports_no_digest(program: Program) -> None:
@@ -205,7 +214,7 @@ def test_an_updater_that_does_not_measure_works_and_reports_no_digest(program: P
     program.directory.joinpath("payloads").mkdir()
     program.directory.joinpath("payloads", digest).write_bytes(b"content")
     target = Target(version="1", payload=f"sha256:{digest}")
-    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [UpdateState.SUCCEEDED]
     assert program.set_target(Target(version="1", payload=target.payload, command="again")) == []
     assert program.record.measured is not None
     assert program.record.measured.digest == ""
@@ -214,13 +223,13 @@ def test_an_updater_that_does_not_measure_works_and_reports_no_digest(program: P
 
 def test_no_updater_is_asked_for_a_version_without_the_required_content(program: Program) -> None:
     target = Target(version="1", release=Release(content_required=True))
-    assert program.set_target(target) == [State.FAILED]
+    assert program.set_target(target) == [UpdateState.FAILED]
     assert "stage" not in program.read("calls")
 
 
 def test_a_refusal_before_anything_changed_is_final(program: Program) -> None:
     program.write("refuse", "")
-    assert program.set_target(Target(version="1")) == [State.FAILED]
+    assert program.set_target(Target(version="1")) == [UpdateState.FAILED]
     assert program.record.history[0].reason == "stage: no room"
 
 
@@ -229,22 +238,22 @@ def test_drift_is_put_right_until_others_undo_it_too_often(program: Program) -> 
     program.set_target(target)
     for _ in range(MAX_REPEATS - 1):
         program.write("config.json", '{"by": "hand"}')
-        assert program.set_target(target) == [State.SUCCEEDED]
+        assert program.set_target(target) == [UpdateState.SUCCEEDED]
         assert program.read("config.json") == "{}"
     program.write("config.json", '{"by": "hand"}')
-    assert program.set_target(target) == [State.UNDONE]
+    assert program.set_target(target) == [UpdateState.UNDONE]
     assert "others have undone it" in program.record.history[0].reason
     assert program.set_target(target) == []
     program.now_s += 3600
-    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [UpdateState.SUCCEEDED]
 
 
 def test_what_a_command_asked_for_is_done_once(program: Program) -> None:
     target = Target(version="1", command="c1")
-    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [UpdateState.SUCCEEDED]
     program.write("version", "0")
     assert program.set_target(target) == []
-    assert program.set_target(Target(version="1", command="c2")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1", command="c2")) == [UpdateState.SUCCEEDED]
 
 
 def test_an_update_waits_for_its_content(program: Program) -> None:
@@ -259,19 +268,19 @@ def test_an_update_waits_for_its_content(program: Program) -> None:
     assert program.record.update.reason == "the content is damaged"
     assert not file.exists(), "the agent fetches what is not there"
     file.write_bytes(content)
-    program.now_s += TEMPFAIL_PAUSE_S
-    assert program.set_target(target) == [State.SUCCEEDED]
+    program.now_s += TEMPFAIL_RETRY_S
+    assert program.set_target(target) == [UpdateState.SUCCEEDED]
 
 
 def test_another_configuration_needs_no_content(program: Program) -> None:
     program.write("version", "1")
     target = Target(version="1", payload="sha256:" + "a" * 64, config="{}")
-    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [UpdateState.SUCCEEDED]
 
 
 def test_a_command_does_not_wait_for_content(program: Program) -> None:
     target = Target(version="1", payload="sha256:" + "a" * 64, command="c1")
-    assert program.set_target(target) == [State.FAILED]
+    assert program.set_target(target) == [UpdateState.FAILED]
     reason = program.record.history[0].reason
     assert reason == "stage: the content of the version is not here: No such file or directory"
 
@@ -281,25 +290,25 @@ def test_a_command_does_not_wait_for_long(program: Program) -> None:
     target = Target(version="1", command="c1")
     assert program.set_target(target) == []
     program.now_s += SHORT_TEMPFAIL_S + 1
-    assert program.set_target(target) == [State.FAILED]
+    assert program.set_target(target) == [UpdateState.FAILED]
 
 
 def test_a_verb_whose_updater_was_killed_is_repeated(program: Program) -> None:
     program.write("faults", "apply is killed")
     assert program.set_target(Target(version="1")) == []
-    program.now_s += TEMPFAIL_PAUSE_S
-    assert program.set_target(Target(version="1")) == [State.SUCCEEDED]
+    program.now_s += TEMPFAIL_RETRY_S
+    assert program.set_target(Target(version="1")) == [UpdateState.SUCCEEDED]
 
 
 def test_what_was_replaced_before_it_was_tried_can_be_wanted_again(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("wait", "")
     assert program.set_target(Target(version="2")) == []
-    program.now_s += TEMPFAIL_PAUSE_S
+    program.now_s += TEMPFAIL_RETRY_S
     assert program.set_target(Target(version="1")) == []
     assert program.record.update is None
     (program.home / "wait").unlink()
-    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="2")) == [UpdateState.SUCCEEDED]
 
 
 @pytest.mark.parametrize(
@@ -315,7 +324,7 @@ def test_a_damaged_configuration_is_put_right(program: Program, damage: str) -> 
     assert measured is not None
     assert (measured.health, measured.config) == ("failed", "")
     assert "config.json is damaged: " in measured.reason
-    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [UpdateState.SUCCEEDED]
     assert program.read("config.json") == '{"port":1}'
 
 
@@ -329,13 +338,13 @@ def test_updates_by_a_clock_that_was_ahead_do_not_count(program: Program) -> Non
         program.set_target(target)
     assert program.set_target(target) == []
     program.ahead_us = 0
-    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [UpdateState.SUCCEEDED]
 
 
 def test_finished_updates_need_little_room(program: Program) -> None:
     for number in range(3):
         config = json.dumps({"a": str(number) * 100_000}, separators=(",", ":"))
-        assert program.set_target(Target(version="1", config=config)) == [State.SUCCEEDED]
+        assert program.set_target(Target(version="1", config=config)) == [UpdateState.SUCCEEDED]
     assert (program.directory / "record.json").stat().st_size < 110_000
 
 
@@ -355,7 +364,7 @@ def test_a_damaged_record_is_moved_away(program: Program) -> None:
     program.set_target(Target(version="1"))
     (program.directory / "record.json").write_text("{")
     program.start()
-    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="2")) == [UpdateState.SUCCEEDED]
     assert (program.directory / "record.damaged").exists()
 
 
@@ -369,15 +378,17 @@ def test_a_record_that_is_damaged_meanwhile_is_written_again(program: Program) -
 
 
 def test_each_state_ends_in_a_final_one() -> None:
-    reached = {transition.to for transition in TRANSITIONS.values()} | {State.STAGING}
-    assert reached == set(State)
-    assert {state for state, _ in TRANSITIONS} == set(State) - FINAL
-    assert all((state, Outcome.DONE) in TRANSITIONS for state in set(State) - FINAL)
+    reached = {transition.to for transition in TRANSITIONS.values()} | {UpdateState.STAGING}
+    assert reached == set(UpdateState)
+    assert {state for state, _ in TRANSITIONS} == set(UpdateState) - FINAL_STATES
+    assert all(
+        (state, StateOutcome.DONE) in TRANSITIONS for state in set(UpdateState) - FINAL_STATES
+    )
 
 
 def test_only_the_updater_gets_a_secret_in_clear(program: Program) -> None:
     config = program.secret(password="correct horse")
-    assert program.set_target(Target(version="1", config=config)) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1", config=config)) == [UpdateState.SUCCEEDED]
     assert program.read("config.json") == '{"password":"correct horse"}'
     assert program.record.measured is not None
     assert program.record.measured.config == config
@@ -387,12 +398,12 @@ def test_only_the_updater_gets_a_secret_in_clear(program: Program) -> None:
 def test_another_secret_is_an_update_and_a_changed_one_is_put_right(program: Program) -> None:
     program.set_target(Target(version="1", config=program.secret(password="correct horse")))
     assert program.set_target(Target(version="1", config=program.secret(password="hunter2"))) == [
-        State.SUCCEEDED
+        UpdateState.SUCCEEDED
     ]
     program.write("config.json", '{"password": "changed by hand"}')
     program.now_s += 3600
     assert program.set_target(Target(version="1", config=program.secret(password="hunter3"))) == [
-        State.SUCCEEDED
+        UpdateState.SUCCEEDED
     ]
     assert program.read("config.json") == '{"password":"hunter3"}'
     assert "changed by hand" not in (program.directory / "record.json").read_text()
@@ -403,7 +414,7 @@ def test_the_way_back_has_the_previous_secrets(program: Program) -> None:
     program.write("version", "1")
     program.write("broken", "2")
     wanted = Target(version="2", config=program.secret(password="correct horse", token="t"))
-    assert program.set_target(wanted) == [State.ROLLED_BACK]
+    assert program.set_target(wanted) == [UpdateState.ROLLED_BACK]
     assert program.read("config.json") == '{"password":"of the installer","token":"t"}'
     assert "of the installer" not in (program.directory / "record.json").read_text()
 
@@ -412,7 +423,7 @@ def test_a_secret_for_another_key_changes_nothing(program: Program, tmp_path: Pa
     config = program.secret(password="correct horse")
     (tmp_path / "secrets.key").unlink()
     program.secrets.read_or_make_key()
-    assert program.set_target(Target(version="1", config=config)) == [State.FAILED]
+    assert program.set_target(Target(version="1", config=config)) == [UpdateState.FAILED]
     reason = program.record.history[0].reason
     assert reason.startswith("stage: the secret password was encrypted for key ")
     assert reason.endswith("set it again")

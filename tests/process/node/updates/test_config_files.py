@@ -13,8 +13,8 @@ import pytest
 
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import RESTART, Target
-from souverix.node.updates.states import State
+from souverix.node.updates.records import RESTART_PREFIX, Target
+from souverix.node.updates.states import UpdateState
 from souverix.settings.declaration import from_table
 from tests.unit.node.updates.delivered import ENVIRONMENT
 from tests.unit.node.updates.soaking_node import GROUP, SOAK_S
@@ -32,7 +32,7 @@ def test_a_release_needs_no_values_and_new_ones_reload_it(host: Host) -> None:
     host.update(Target(config=config(port=2)))
     assert (host.path / "app/reloads").read_text() == "port 2\n"
     assert len(host.restarts) == 1
-    host.update(Target(command=f"{RESTART}1"))
+    host.update(Target(command=f"{RESTART_PREFIX}1"))
     assert len(host.restarts) == 2
 
     # An undo names only the version. The values stay.
@@ -45,7 +45,9 @@ def test_a_release_needs_no_values_and_new_ones_reload_it(host: Host) -> None:
 def test_secrets_are_not_readable_by_all_and_not_in_the_message_of_a_validation(host: Host) -> None:
     host.update(host.packed("2"), config=config(port=host.secret("sesame")))
     assert host.mode() == host.mode("../config.json") == 0o640
-    failed = host.update(Target(config=config(port=host.secret("wrong-sesame"))), State.FAILED)
+    failed = host.update(
+        Target(config=config(port=host.secret("wrong-sesame"))), UpdateState.FAILED
+    )
     assert failed.reason == "stage: the new files are not valid: app.conf:port [secret]"
     assert host.files() == {"app.conf": "port sesame\n"}
     assert "sesame" not in repr(host.record())
@@ -59,7 +61,7 @@ def test_secrets_are_not_readable_by_all_and_not_in_the_message_of_a_validation(
 def test_the_validation_sees_the_files_of_the_machine_too(host: Host) -> None:
     (host.etc / "own").write_text("wrong")
     (host.etc / "enabled").symlink_to(host.etc / "app.conf")
-    reason = host.update(host.packed("2", "also wrong"), State.FAILED).reason
+    reason = host.update(host.packed("2", "also wrong"), UpdateState.FAILED).reason
     assert "own:wrong" in reason
     assert "enabled:also wrong" in reason
     assert not host.restarts
@@ -77,7 +79,7 @@ def test_files_that_are_no_longer_declared_give_way_to_those_of_the_machine(host
 
 def test_a_failed_update_restores_the_files_of_the_machine(host: Host) -> None:
     (host.etc / "app.conf").write_text("mine")
-    host.update(host.packed("2", bad=""), State.ROLLED_BACK, config=config({"new": ""}))
+    host.update(host.packed("2", bad=""), UpdateState.ROLLED_BACK, config=config({"new": ""}))
     assert host.files() == {"app.conf": "mine"}
 
 
@@ -87,22 +89,22 @@ def test_a_group_that_fails_its_soak_restores_the_files_from_before_it(tmp_path:
     new = replace(host.packed("3", "{{ labels.site }}"), attempt="a", soak_s=SOAK_S, group=GROUP)
     host.want(host.release("3", name="modem"), "modem")
     host.want(replace(new, labels={"site": "x"}))
-    host.reach(State.SOAKING, State.SUCCEEDED)
-    host.update(new, State.UNDONE, labels={"site": "y"})
+    host.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED)
+    host.update(new, UpdateState.UNDONE, labels={"site": "y"})
     assert host.files() == {"app.conf": "y"}
     host.kill("modem")
     host.start()
-    host.reach(State.ROLLED_BACK, State.UNDONE, State.SUCCEEDED)
+    host.reach(UpdateState.ROLLED_BACK, UpdateState.UNDONE, UpdateState.SUCCEEDED)
     assert host.files() == {"app.conf": "port 1\n"}
 
 
 def test_only_a_label_that_is_read_causes_an_update(host: Host) -> None:
     target = host.packed("2", "{{ labels.site }}")
-    assert "labels.site is missing" in host.update(target, State.FAILED, labels={}).reason
+    assert "labels.site is missing" in host.update(target, UpdateState.FAILED, labels={}).reason
     for site in "xy":
         host.update(target, labels={"site": site})
         assert host.files() == {"app.conf": site}
-    host.update(target, State.FAILED, labels={"site": "wrong"})
+    host.update(target, UpdateState.FAILED, labels={"site": "wrong"})
     for site in ("wrong", "y"):
         host.want(replace(target, labels={"site": site, "rack": "1"}))
         host.run_for(2)
@@ -140,7 +142,7 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
         "program": "no template replaces a program",
         "souverix.toml": "only a release has a manifest",
     }.items():
-        assert cause in host.update(Target(config=config({path: "x"})), State.FAILED).reason
+        assert cause in host.update(Target(config=config({path: "x"})), UpdateState.FAILED).reason
     assert not (host.path / "marker").exists()
     assert not host.restarts
 
@@ -157,7 +159,7 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
 )
 def test_what_a_manifest_rules_out_changes_nothing(host: Host, manifest: str, cause: str) -> None:
     target = host.packed("2", **{"souverix.toml": manifest})
-    assert cause in host.update(target, State.FAILED, config=config({"sites/a": ""})).reason
+    assert cause in host.update(target, UpdateState.FAILED, config=config({"sites/a": ""})).reason
     assert (host.files(), host.restarts) == ({}, [])
 
 
@@ -165,7 +167,7 @@ def test_a_manifest_that_was_changed_on_the_node_is_not_run(host: Host) -> None:
     (host.path / "app/current").unlink()  # What came with the machine may change its own files.
     host.update(host.packed("2"))
     (host.path / "app/current/souverix.toml").write_text(f"validate = 'touch {host.path}/marker'")
-    assert "damaged" in host.update(Target(config=config(port=2)), State.FAILED).reason
+    assert "damaged" in host.update(Target(config=config(port=2)), UpdateState.FAILED).reason
     assert not (host.path / "marker").exists()
 
 
@@ -238,7 +240,7 @@ def test_root_runs_no_manifest_that_others_can_replace(
 ) -> None:
     (host.path / "app").chmod(0o777)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert "cannot be trusted" in host.update(host.packed("2"), State.FAILED).reason
+    assert "cannot be trusted" in host.update(host.packed("2"), UpdateState.FAILED).reason
 
 
 def test_templates_that_an_earlier_process_has_only_stored_are_filled(host: Host) -> None:
@@ -250,18 +252,18 @@ def test_templates_that_an_earlier_process_has_only_stored_are_filled(host: Host
 def test_a_reload_that_fails_is_taken_back_with_a_restart(host: Host) -> None:
     host.update(host.packed("2"))
     (host.path / "app/reloads").mkdir()
-    host.update(Target(config=config(port=2)), State.ROLLED_BACK)
+    host.update(Target(config=config(port=2)), UpdateState.ROLLED_BACK)
     assert (host.files(), len(host.restarts)) == ({"app.conf": "port 1\n"}, 2)
 
 
 def test_a_release_that_fails_its_soak_after_a_change_of_a_label_stays_off(host: Host) -> None:
     target = host.packed("2", "{{ labels.site }}")
     host.want(replace(target, attempt="a", soak_s=SOAK_S, labels={"site": "x"}))
-    host.reach(State.SOAKING)
+    host.reach(UpdateState.SOAKING)
     host.update(target, labels={"site": "y"})
     host.run_for(1)
     host.kill()
-    host.reach(State.ROLLED_BACK, State.SUCCEEDED)
+    host.reach(UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED)
     host.run_for(3)
     assert host.restarts == ["app 2", "app 1"]
 
@@ -274,7 +276,7 @@ def test_new_files_do_not_prove_that_the_updater_has_applied_them(
     updater.write_text('#!/bin/sh\n[ "$1" != apply ] && exec "$SOUVERIX_UPDATERS/files" "$1"\n')
     updater.chmod(0o755)
     monkeypatch.setattr(ComponentSettings, "program", updater)
-    host.update(target, State.ROLLED_BACK, labels={"site": "y"})
+    host.update(target, UpdateState.ROLLED_BACK, labels={"site": "y"})
     assert host.files() == {"app.conf": "x"}
 
 
@@ -284,5 +286,5 @@ def test_a_secret_is_masked_before_a_reason_is_shortened(
     monkeypatch.setitem(ENVIRONMENT, "CHECK", "! grep -s port config/app.conf")
     host.start()
     token = host.secret("sesame" * 100)
-    failed = host.update(host.packed("2"), State.ROLLED_BACK, config=config(port=token))
+    failed = host.update(host.packed("2"), UpdateState.ROLLED_BACK, config=config(port=token))
     assert failed.reason == "it is failed: port [secret]"

@@ -13,15 +13,15 @@ import pytest
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import (
+    ComponentRecord,
     PayloadRef,
-    Record,
     Release,
     Target,
     Update,
     read_record,
     write_record,
 )
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from souverix.payloads.files import name_of
 from souverix.payloads.platforms import oci_architecture
 from tests.images import Blobs
@@ -73,7 +73,7 @@ class Node:
         while (pause_s := self._component.step()) < 29:
             self._now_s += pause_s
         self._now_s += pause_s
-        record = read_record(self.directory, Record) or Record()
+        record = read_record(self.directory, ComponentRecord) or ComponentRecord()
         return record.update or record.history[0]
 
 
@@ -83,7 +83,7 @@ def test_the_updater_gets_an_archive_of_its_platform_alone(tmp_path: Path, work_
     blobs = node.blobs
     digest = blobs.index(blobs.manifest(OTHER, b"x"), blobs.manifest(OWN, b"a", b"b", b"a"))
     target = node.fetch(digest)
-    assert node.update(target).state is State.SUCCEEDED
+    assert node.update(target).state is UpdateState.SUCCEEDED
     (tmp_path / "layout").mkdir()
     subprocess.run(["tar", "-xf", node.staged, "-C", tmp_path / "layout"], check=True)
     packed = {f"sha256:{f.name}": f.read_bytes() for f in tmp_path.glob("layout/blobs/sha256/*")}
@@ -103,16 +103,19 @@ def test_a_swapped_blob_reaches_no_updater_and_is_fetched_again(
     swapped = target.payloads[position]
     node.file(swapped).write_bytes(node.blobs[swapped][::-1])
     update = node.update(target)
-    assert (update.state, update.reason) == (State.STAGING, f"{swapped} of the image is damaged")
+    assert (update.state, update.reason) == (
+        UpdateState.STAGING,
+        f"{swapped} of the image is damaged",
+    )
     assert not node.staged.exists()
     assert [each for each in target.payloads if not node.file(each).exists()] == [swapped]
-    assert node.update(node.fetch(digest)).state is State.SUCCEEDED
+    assert node.update(node.fetch(digest)).state is UpdateState.SUCCEEDED
 
 
 def test_an_image_for_another_platform_is_refused(tmp_path: Path) -> None:
     node = Node(tmp_path)
     update = node.update(node.fetch(node.blobs.index(node.blobs.manifest(OTHER, b"x")), OTHER))
-    assert update.state is State.FAILED
+    assert update.state is UpdateState.FAILED
     assert update.reason == f"stage: the image is for {OTHER}, not for {OWN}"
     assert not node.staged.exists()
 
@@ -124,8 +127,8 @@ def test_another_image_under_the_signed_digest_is_refused(tmp_path: Path) -> Non
     target = node.fetch(other)
     assert target.release is not None
     update = node.update(replace(target, release=replace(target.release, digest=signed)))
-    assert update.state is State.FAILED
+    assert update.state is UpdateState.FAILED
     assert f"not {target.image_id}" in update.reason
     update = node.update(replace(node.fetch(signed), payload=target.payload, config="{}"))
-    assert (update.state, f"not {target.payload}" in update.reason) == (State.FAILED, True)
+    assert (update.state, f"not {target.payload}" in update.reason) == (UpdateState.FAILED, True)
     assert not node.staged.exists()

@@ -9,7 +9,7 @@ import pytest
 
 from souverix.node.updates.component import SHORT_TEMPFAIL_S
 from souverix.node.updates.records import Target
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from tests.unit.node.updates.soaking_node import GROUP, Node
 
 GOOD, BAD = '{"port":3}', '{"bad":1}'
@@ -21,7 +21,7 @@ def group(tmp_path: Path) -> Node:
     node = Node(tmp_path, *GROUP)
     for name in GROUP:
         node.want(node.release("2", name=name), name)
-    node.reach(State.SOAKING)
+    node.reach(UpdateState.SOAKING)
     return node
 
 
@@ -38,23 +38,23 @@ def versions(node: Node) -> set[str]:
 
 def test_a_failed_revision_of_one_member_leaves_the_group_soaking(group: Node) -> None:
     revise(group, app=BAD)
-    group.reach(State.SOAKING, State.ROLLED_BACK)
-    assert (group.states("modem"), versions(group)) == ([State.SOAKING], {"2"})
+    group.reach(UpdateState.SOAKING, UpdateState.ROLLED_BACK)
+    assert (group.states("modem"), versions(group)) == ([UpdateState.SOAKING], {"2"})
     group.kill("modem")
     group.run_until(lambda: versions(group) == {"1"})
 
 
 def test_a_revision_that_takes_one_member_back_to_the_start_takes_all(group: Node) -> None:
     revise(group, modem=GOOD, app=BAD)
-    group.reach(State.ROLLED_BACK, State.ROLLED_BACK)
+    group.reach(UpdateState.ROLLED_BACK, UpdateState.ROLLED_BACK)
     assert versions(group) == {"1"}
 
 
 def test_a_member_stays_if_the_other_goes_back_to_the_release_that_soaked(group: Node) -> None:
     revise(group, "3")
-    group.reach(State.SOAKING, State.UNDONE)
+    group.reach(UpdateState.SOAKING, UpdateState.UNDONE)
     group.kill()
-    group.reach(State.ROLLED_BACK, State.UNDONE)
+    group.reach(UpdateState.ROLLED_BACK, UpdateState.UNDONE)
     assert versions(group) == {"2"}
 
 
@@ -66,9 +66,9 @@ def test_a_revision_asks_the_application_and_fails_with_a_member_that_soaks(grou
     assert group.reason() == "app says not now: a call is on"
     busy.unlink()
     group.start()
-    group.reach(State.SOAKING, State.UNDONE)
+    group.reach(UpdateState.SOAKING, UpdateState.UNDONE)
     group.kill("modem")
-    group.reach(State.ROLLED_BACK, State.UNDONE)
+    group.reach(UpdateState.ROLLED_BACK, UpdateState.UNDONE)
 
 
 def test_a_further_change_in_the_same_attempt_asks_the_application(group: Node) -> None:
@@ -85,29 +85,29 @@ def test_a_next_attempt_does_not_hold_a_group_that_has_begun(tmp_path: Path) -> 
     targets["tool"] = Target(version="1", attempt="a", group=names)
     for name, target in targets.items():
         node.want(target, name)
-    node.reach(State.APPLYING, name="modem")
+    node.reach(UpdateState.APPLYING, name="modem")
     for name, target in targets.items():
         node.want(replace(target, attempt="b"), name)
-    node.reach(State.SOAKING, within_s=5)
+    node.reach(UpdateState.SOAKING, within_s=5)
 
 
 def test_a_command_gives_a_slow_member_its_time(tmp_path: Path) -> None:
     node = Node(tmp_path, *GROUP)
     for name in GROUP:
         node.want(replace(node.release("2", name=name), command="1"), name)
-    node.reach(State.APPLYING, name="modem")
+    node.reach(UpdateState.APPLYING, name="modem")
     node.now_s += SHORT_TEMPFAIL_S
-    node.reach(State.SOAKING, within_s=5)
+    node.reach(UpdateState.SOAKING, within_s=5)
 
 
 def test_a_release_that_failed_its_soak_is_not_repeated_for_a_later_target(tmp_path: Path) -> None:
     node = Node(tmp_path)
     target = node.release("2")
     node.want(target)
-    node.reach(State.SOAKING)
+    node.reach(UpdateState.SOAKING)
     node.want(replace(target.without_terms(), config=GOOD))
-    node.reach(State.SOAKING, State.SUCCEEDED)
+    node.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED)
     node.kill()
-    node.reach(State.ROLLED_BACK, State.SUCCEEDED)
+    node.reach(UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED)
     node.run_for(2)
     assert node.restarts == ["app 2", "app 2", "app 1"]

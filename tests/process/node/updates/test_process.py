@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.updates.records import Record, Target, read_record, write_record
-from souverix.node.updates.states import State
+from souverix.node.updates.records import ComponentRecord, Target, read_record, write_record
+from souverix.node.updates.states import UpdateState
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 #: It kills the process that called it, the first time that it gets each verb: before and after it did its work. Then it
@@ -67,11 +67,11 @@ class Updates:
         self.process.kill()
         self.process.communicate()
 
-    def record_when(self, is_done: Callable[[Record], bool]) -> Record:
+    def record_when(self, is_done: Callable[[ComponentRecord], bool]) -> ComponentRecord:
         """Waits for a record. Starts the process again whenever it was killed."""
 
-        def done() -> Record | None:
-            record = read_record(self.directory, Record) or Record()
+        def done() -> ComponentRecord | None:
+            record = read_record(self.directory, ComponentRecord) or ComponentRecord()
             if is_done(record):
                 return record
             if self.process.poll() is not None:
@@ -96,7 +96,10 @@ def test_an_update_goes_on_wherever_the_process_was_killed(killed: Updates) -> N
     killed.record_when(lambda record: len(record.history) == 1)
     write_record(killed.directory, Target(version="bad"))
     record = killed.record_when(lambda record: len(record.history) == 2)
-    assert [update.state for update in record.history] == [State.ROLLED_BACK, State.SUCCEEDED]
+    assert [update.state for update in record.history] == [
+        UpdateState.ROLLED_BACK,
+        UpdateState.SUCCEEDED,
+    ]
     assert record.measured is not None
     assert record.measured.version == "good"
     assert not (killed.directory / "files" / "clash").exists(), "an updater went on alone"

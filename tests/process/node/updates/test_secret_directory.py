@@ -19,8 +19,8 @@ from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.node_secrets import KEY_FILE, WITHHELD
-from souverix.node.updates.records import Measured, Target
-from souverix.node.updates.states import State
+from souverix.node.updates.records import Measurement, Target
+from souverix.node.updates.states import UpdateState
 from souverix.node.updates.work_directory import WorkDirectory
 from souverix.node.work.components import Components
 from souverix.node.work.sent_secrets import SentSecrets
@@ -76,8 +76,8 @@ class Box(Host):
         self.boot()
 
     @property
-    def measured(self) -> Measured:
-        return self.record().measured or Measured()
+    def measured(self) -> Measurement:
+        return self.record().measured or Measurement()
 
 
 @pytest.fixture
@@ -87,10 +87,10 @@ def box(tmp_path: Path, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]) -> Box:
 
 def test_a_soak_waits_for_the_tpm_after_a_boot_and_keeps_its_way_back(box: Box) -> None:
     box.update(box.packed("2"), config=box.sent(f"{SECRET}1"))
-    failed = box.update(Target(config=box.sent(f"wrong{SECRET}")), State.FAILED)
+    failed = box.update(Target(config=box.sent(f"wrong{SECRET}")), UpdateState.FAILED)
     assert failed.reason.endswith("app.conf:port [secret]")
     box.want(replace(box.packed("3"), config=box.sent(f"{SECRET}2"), attempt="a", soak_s=SOAK_S))
-    states = [State.SOAKING, State.FAILED, State.SUCCEEDED]
+    states = [UpdateState.SOAKING, UpdateState.FAILED, UpdateState.SUCCEEDED]
     box.reach(*states)
     assert not files_with(box.path, SECRET)
     before, restarts = box.measured, len(box.restarts)
@@ -110,7 +110,7 @@ def test_a_soak_waits_for_the_tpm_after_a_boot_and_keeps_its_way_back(box: Box) 
     assert (box.measured, box.states(), len(box.restarts)) == (before, states, restarts + 1)
     assert box.mode() == box.mode("../config.json") == 0o640
     box.kill()
-    box.reach(State.ROLLED_BACK, *states[1:], within_s=90)
+    box.reach(UpdateState.ROLLED_BACK, *states[1:], within_s=90)
     assert box.files() == {"app.conf": f"port {SECRET}1\n"}
     assert not files_with(box.path, SECRET)
 
@@ -139,7 +139,7 @@ def test_a_move_overwrites_the_copies_on_the_disk_and_changes_nothing_in_force(b
     assert not box.send(declared)
     assert (box.measured, box.states(), box.store.read("default")) == (
         before,
-        [State.SUCCEEDED],
+        [UpdateState.SUCCEEDED],
         stored,
     )
     assert box.files() == {"app.conf": f"port {SECRET}\n"}
@@ -154,11 +154,11 @@ def test_after_a_clear_the_secrets_of_a_domain_come_again_and_the_own_are_lost(b
     box.run_for(31)
 
     box.lose_tpm()
-    box.reach(State.STAGING, State.SUCCEEDED)
+    box.reach(UpdateState.STAGING, UpdateState.SUCCEEDED)
     box.run_for(2)
     assert box.files() == {}
     assert not box.send(shared, SECRET)
-    box.reach(State.SUCCEEDED, State.SUCCEEDED, within_s=60)
+    box.reach(UpdateState.SUCCEEDED, UpdateState.SUCCEEDED, within_s=60)
     assert (box.files(), box.mode("../config.json")) == ({"app.conf": f"port {SECRET}\n"}, 0o600)
     assert len(box.restarts) == 2
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from souverix.node.updates import updater
-from souverix.node.updates.updater import TIMED_OUT, call
+from souverix.node.updates.updater import TIMED_OUT, run_updater
 
 
 def test_what_an_updater_started_ends_with_it_even_if_it_ignores_signals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(updater, "END_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(updater, "TERMINATION_GRACE_S", 0.2)
     program = tmp_path / "updater"
     program.write_text("""\
 #!/bin/sh
@@ -25,7 +25,7 @@ wait
     program.chmod(0o755)
     os.mkfifo(tmp_path / "alive")
     alive = os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK)
-    assert call(program, "apply", {}, tmp_path, timeout_s=1).exit_code == TIMED_OUT
+    assert run_updater(program, "apply", {}, tmp_path, timeout_s=1).exit_code == TIMED_OUT
     os.set_blocking(alive, True)
     with open(alive, "rb") as told:
         assert told.read() == b"\n", "this ends with the last writer"
@@ -46,7 +46,7 @@ while full; do sleep 0.01; done
 echo done
 """)
     program.chmod(0o755)
-    called = call(program, "apply", {}, tmp_path, timeout_s=30)
+    called = run_updater(program, "apply", {}, tmp_path, timeout_s=30)
     assert (called.exit_code, called.output.strip("\0")) == (0, "done\n")
 
 
@@ -67,7 +67,7 @@ exec 3>&1
 """)
     os.mkfifo(tmp_path / "go")
     others = set(threading.enumerate())
-    assert call(Path("sh"), "updater", {}, tmp_path, 600, in_memory=in_memory).exit_code == 0
+    assert run_updater(Path("sh"), "updater", {}, tmp_path, 600, in_memory=in_memory).exit_code == 0
     started = [each for each in set(threading.enumerate()) - others if each.name == "output"]
     (tmp_path / "go").write_text("\n")
     started[0].join()
@@ -79,5 +79,5 @@ def test_output_stays_in_memory_without_os_memfd_create(
 ) -> None:
     """conda-forge's Python 3.14.8 lacks the function."""
     monkeypatch.delattr("os.memfd_create", raising=False)
-    result = call(Path("/bin/readlink"), "/proc/self/fd/1", {}, tmp_path, 60, in_memory=True)
+    result = run_updater(Path("/bin/readlink"), "/proc/self/fd/1", {}, tmp_path, 60, in_memory=True)
     assert result.output.startswith("/memfd:")

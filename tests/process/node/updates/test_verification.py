@@ -17,9 +17,9 @@ from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.pin_files import OFFERED_FILE, encode_successions
 from souverix.node.updates.records import (
-    RESTART,
+    RESTART_PREFIX,
+    ComponentRecord,
     Grade,
-    Record,
     Release,
     Target,
     Update,
@@ -27,10 +27,10 @@ from souverix.node.updates.records import (
     read_record,
     write_record,
 )
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from souverix.node.updates.verification import MAX_RECENT
-from souverix.node.updates.verifier import answer
-from souverix.node.updates.work_directory import take_over_counters
+from souverix.node.updates.verifier import handle_request
+from souverix.node.updates.work_directory import migrate_verification_state
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.documents import sha256_digest
 from tests.images import Blobs
@@ -130,7 +130,7 @@ class Node:
             self._component.step()
             self.now_s += 0.5
 
-    def run_until(self, target: Target, state: State) -> None:
+    def run_until(self, target: Target, state: UpdateState) -> None:
         """Steps until the update to a target has reached a state."""
         write_record(self.directory, target)
         while (update := self.record.update) is None or update.state is not state:
@@ -140,8 +140,8 @@ class Node:
         return (self.path / name).read_text("latin-1") if (self.path / name).exists() else ""
 
     @property
-    def record(self) -> Record:
-        return read_record(self.directory, Record) or Record()
+    def record(self) -> ComponentRecord:
+        return read_record(self.directory, ComponentRecord) or ComponentRecord()
 
     @property
     def report(self) -> Verification:
@@ -156,7 +156,7 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     """A node that runs version 2. To save time, the verifier is no process of its own."""
-    monkeypatch.setattr(verification, "_run_verifier", answer)
+    monkeypatch.setattr(verification, "_run_verifier", handle_request)
     node = Node(tmp_path)
     assert node.run(node.release("2", 2)) == "2"
     (tmp_path / "calls").unlink()
@@ -166,7 +166,10 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 def test_a_refused_release_is_never_staged_and_is_installed_once_it_is_signed(node: Node) -> None:
     assert node.run(node.release("3")) == node.run() == "2"
     assert (node.read("calls"), node.refusal) == ("", "it is not signed")
-    assert [each.state for each in node.record.history] == [State.FAILED, State.SUCCEEDED]
+    assert [each.state for each in node.record.history] == [
+        UpdateState.FAILED,
+        UpdateState.SUCCEEDED,
+    ]
     assert (node.report.grade, node.report.signer, node.report.counter) == (
         Grade.STATEMENT,
         "owner",
@@ -202,10 +205,11 @@ def test_a_swapped_payload_is_not_staged(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    "state", [State.STAGING, State.APPLYING, State.COMMITTING, State.ROLLING_BACK]
+    "state",
+    [UpdateState.STAGING, UpdateState.APPLYING, UpdateState.COMMITTING, UpdateState.ROLLING_BACK],
 )
 @pytest.mark.parametrize("version", ["evil", "2"])
-def test_a_forged_record_installs_nothing(node: Node, state: State, version: str) -> None:
+def test_a_forged_record_installs_nothing(node: Node, state: UpdateState, version: str) -> None:
     waiting = node.release("3", 3)  # Its verification must not count for another release.
     node.fetched(waiting.payload).unlink()
     node.run(waiting)
@@ -224,7 +228,7 @@ def test_a_forged_record_does_not_skip_the_staging_of_a_signed_release(node: Nod
     node.fetched(waiting.payload).unlink()
     node.run(waiting)
     assert node.record.update is not None
-    forged = replace(node.record.update, state=State.APPLYING)
+    forged = replace(node.record.update, state=UpdateState.APPLYING)
     write_record(node.directory, replace(node.record, update=forged))
     node.start()
     node.run()
@@ -244,26 +248,26 @@ def test_the_way_back_gets_no_unsigned_image_with_the_id_that_ran(node: Node) ->
     release = Release(digest=manifest, image_id=image.id)
     node.run(Target(version="2", payload=manifest, release=release, config="{}"))
     node.run(node.release("bad", 3))
-    assert node.record.history[0].state is State.ROLLED_BACK
+    assert node.record.history[0].state is UpdateState.ROLLED_BACK
     assert node.read("content") == "bad", "the updater has got no archive"
 
 
-@pytest.mark.parametrize("state", [State.APPLYING, State.VERIFYING])
+@pytest.mark.parametrize("state", [UpdateState.APPLYING, UpdateState.VERIFYING])
 @pytest.mark.parametrize("text", [PINS, "name ="], ids=["usable", "unusable"])
 def test_an_update_that_was_staged_before_the_pins_came_has_its_way_back(
-    node: Node, state: State, text: str
+    node: Node, state: UpdateState, text: str
 ) -> None:
     node.pins_file.unlink()
     node.run_until(node.release("bad"), state)
     node.pin(text)
     node.start()
-    assert (node.run(), node.record.history[0].state) == ("2", State.ROLLED_BACK)
+    assert (node.run(), node.record.history[0].state) == ("2", UpdateState.ROLLED_BACK)
     assert node.report.highest_counter == 2
 
 
 def test_an_update_that_was_staged_before_the_pins_came_is_not_verified(node: Node) -> None:
     node.pins_file.unlink()
-    node.run_until(node.release("3"), State.APPLYING)
+    node.run_until(node.release("3"), UpdateState.APPLYING)
     node.pin(PINS)
     assert (node.run(), node.report.grade) == ("3", Grade.NONE)
 
@@ -281,7 +285,7 @@ def test_the_grade_ends_when_its_key_is_withdrawn(node: Node) -> None:
 
 def test_a_release_that_fell_back_does_not_raise_the_counter(node: Node) -> None:
     assert node.run(node.release("bad", 9)) == "2"
-    assert node.record.history[0].state is State.ROLLED_BACK
+    assert node.record.history[0].state is UpdateState.ROLLED_BACK
     assert (node.report.grade, node.report.highest_counter) == (Grade.STATEMENT, 2)
     assert node.run(node.release("3", 3)) == "3"
 
@@ -301,7 +305,7 @@ def test_the_agent_cannot_make_the_node_forget_its_counter(node: Node) -> None:
 def test_the_service_takes_the_counter_over_from_the_agents_process(node: Node) -> None:
     shutil.move(node.work_dir / "verification", node.state_dir)
     shutil.rmtree(node.work_dir / "components")
-    take_over_counters(node.state_dir, node.work_dir)
+    migrate_verification_state(node.state_dir, node.work_dir)
     node.start()
     assert node.run(node.release("1", 1)) == "2"
 
@@ -368,13 +372,18 @@ def test_the_updating_process_does_not_load_the_verifier() -> None:
 def test_a_soak_keeps_its_way_back_through_a_restart_and_a_refusal(node: Node) -> None:
     for target in (
         replace(node.release("3", 3), attempt="a", soak_s=600.0),
-        Target(command=f"{RESTART}1"),
+        Target(command=f"{RESTART_PREFIX}1"),
         node.release("unsigned"),
     ):
         write_record(node.directory, target)
         node.run_for(4)
     states = [update.state for update in node.record.updates]
-    assert states == [State.SOAKING, State.FAILED, State.SUCCEEDED, State.SUCCEEDED]
+    assert states == [
+        UpdateState.SOAKING,
+        UpdateState.FAILED,
+        UpdateState.SUCCEEDED,
+        UpdateState.SUCCEEDED,
+    ]
     (node.path / "state").write_text("version=bad")
     assert node.run() == "2"
-    assert node.record.history[0].state is State.ROLLED_BACK
+    assert node.record.history[0].state is UpdateState.ROLLED_BACK

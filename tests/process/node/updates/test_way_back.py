@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from souverix.node.updates.component import MAX_TEMPFAIL_S
-from souverix.node.updates.records import RESTART, Target
-from souverix.node.updates.states import State
+from souverix.node.updates.records import RESTART_PREFIX, Target
+from souverix.node.updates.states import UpdateState
 from tests.unit.node.updates.soaking_node import GROUP, SOAK_S, Node
 
 
@@ -17,7 +17,7 @@ from tests.unit.node.updates.soaking_node import GROUP, SOAK_S, Node
 def soaking(tmp_path: Path) -> Node:
     node = Node(tmp_path)
     node.want(replace(node.release("2"), config='{"port":2}'))
-    node.reach(State.SOAKING)
+    node.reach(UpdateState.SOAKING)
     node.run_for(1)  # From now on, the inspections are those of the soak.
     return node
 
@@ -28,11 +28,11 @@ def test_a_soak_outlasts_restarts_clocks_and_the_loss_of_its_target(soaking: Nod
     soaking.ahead_s += 86_400
     soaking.start()
     soaking.run_for(SOAK_S / 4)
-    assert soaking.states() == [State.SOAKING]
+    assert soaking.states() == [UpdateState.SOAKING]
     soaking.ahead_s -= 2 * 86_400
-    soaking.reach(State.SUCCEEDED, within_s=SOAK_S / 2)
+    soaking.reach(UpdateState.SUCCEEDED, within_s=SOAK_S / 2)
     soaking.want(Target(version="1"))
-    soaking.reach(State.SUCCEEDED, State.SUCCEEDED)
+    soaking.reach(UpdateState.SUCCEEDED, UpdateState.SUCCEEDED)
     assert soaking.restarts == ["app 2", "app 1"], "an undo needs no content"
 
 
@@ -45,9 +45,9 @@ def test_a_failure_falls_back_but_neither_one_bad_inspection_nor_a_reboot(soakin
         soaking.run_until(lambda: getattr(soaking.record().measured, "reason", "") == "dead")
         bad.unlink()
         soaking.run_for(6)
-        assert soaking.states() == [State.SOAKING]
+        assert soaking.states() == [UpdateState.SOAKING]
     soaking.kill()
-    soaking.reach(State.ROLLED_BACK, within_s=10)
+    soaking.reach(UpdateState.ROLLED_BACK, within_s=10)
     assert (soaking.reason(), soaking.restarts) == ("it is failed: dead", ["app 2", "app 1"])
     assert not (soaking.path / "app/config.json").exists(), "there was none before"
 
@@ -58,16 +58,18 @@ def test_a_component_that_crashes_again_and_again_falls_back(soaking: Node) -> N
         soaking.run_until(lambda: getattr(soaking.record().measured, "reason", "") == "dead")
         bad.unlink()
         soaking.run_for(2)
-    soaking.reach(State.ROLLED_BACK, within_s=3)
+    soaking.reach(UpdateState.ROLLED_BACK, within_s=3)
 
 
 def test_other_changes_neither_wait_for_a_soak_nor_lose_its_way_back(soaking: Node) -> None:
-    soaking.want(Target(command=f"{RESTART}1"))
-    soaking.reach(State.SOAKING, State.SUCCEEDED, within_s=4)
+    soaking.want(Target(command=f"{RESTART_PREFIX}1"))
+    soaking.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, within_s=4)
     soaking.want(Target(config='{"port":3}', command="2"))
-    soaking.reach(State.SOAKING, State.SUCCEEDED, State.SUCCEEDED, within_s=4)
+    soaking.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED, within_s=4)
     soaking.want(replace(soaking.release("3", "bad"), attempt="b"))
-    soaking.reach(State.SOAKING, State.ROLLED_BACK, State.SUCCEEDED, State.SUCCEEDED)
+    soaking.reach(
+        UpdateState.SOAKING, UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED
+    )
     soaking.kill()
     soaking.run_until(lambda: "app 1" in soaking.restarts)
     assert soaking.restarts == ["app 2", "app 2", "app 2", "app 3", "app 2", "app 1"]
@@ -75,18 +77,18 @@ def test_other_changes_neither_wait_for_a_soak_nor_lose_its_way_back(soaking: No
 
 def test_an_undo_ends_a_soak_which_is_then_no_success(soaking: Node) -> None:
     soaking.want(Target(version="1"))
-    soaking.reach(State.SUCCEEDED, State.UNDONE, within_s=4)
+    soaking.reach(UpdateState.SUCCEEDED, UpdateState.UNDONE, within_s=4)
     assert soaking.restarts == ["app 2", "app 1"]
 
 
 def test_a_next_revision_with_the_same_release_keeps_the_way_back(soaking: Node) -> None:
     target = replace(soaking.release("2"), config='{"port":3}', attempt="b")
     soaking.want(target)
-    soaking.reach(State.SOAKING, State.UNDONE, within_s=4)
+    soaking.reach(UpdateState.SOAKING, UpdateState.UNDONE, within_s=4)
     soaking.want(replace(target, attempt="c"))
     soaking.run_for(1)
     soaking.kill()
-    soaking.reach(State.ROLLED_BACK, State.UNDONE)
+    soaking.reach(UpdateState.ROLLED_BACK, UpdateState.UNDONE)
     assert (soaking.record().history[0].target.attempt, soaking.restarts[-1]) == ("c", "app 1")
 
 
@@ -95,30 +97,30 @@ def test_what_failed_is_tried_again_only_when_asked_for(tmp_path: Path) -> None:
     target = node.release("2", "bad")
     plain = target.without_terms()
     node.want(replace(target, command="1"))
-    node.reach(State.VERIFYING)
+    node.reach(UpdateState.VERIFYING)
     node.want(replace(target, command="2"))
-    node.reach(State.ROLLED_BACK)
+    node.reach(UpdateState.ROLLED_BACK)
     for same in (replace(target, command="3"), target, plain):
         node.want(same)
         node.run_for(1)
-        assert node.states() == [State.ROLLED_BACK]
+        assert node.states() == [UpdateState.ROLLED_BACK]
     for asked in (replace(target, attempt="b"), replace(plain, command="4")):
         node.want(asked)
-        node.reach(State.ROLLED_BACK, *node.states())
+        node.reach(UpdateState.ROLLED_BACK, *node.states())
 
 
 def test_a_component_that_was_degraded_may_stay_so(tmp_path: Path) -> None:
     node = Node(tmp_path)
     (tmp_path / "app/worn").touch()
     node.want(replace(node.release("2"), soak_s=2.0))
-    node.reach(State.SUCCEEDED)
+    node.reach(UpdateState.SUCCEEDED)
 
 
 def test_a_bad_first_configuration_is_taken_away_also_without_a_version(tmp_path: Path) -> None:
     node = Node(tmp_path)
     (tmp_path / "app/current").unlink()
     node.want(Target(config='{"bad":1}'))
-    node.reach(State.ROLLED_BACK)
+    node.reach(UpdateState.ROLLED_BACK)
     assert not (tmp_path / "app/config.json").exists()
 
 
@@ -126,11 +128,11 @@ def test_a_release_without_a_way_back_stays(tmp_path: Path) -> None:
     node = Node(tmp_path)
     target = replace(node.release("2"), irreversible_reason="it migrates the data")
     node.want(target)
-    node.reach(State.SOAKING)
+    node.reach(UpdateState.SOAKING)
     node.want(replace(target, config='{"bad":1}', attempt="b"))
-    node.reach(State.SOAKING, State.ROLLED_BACK)
+    node.reach(UpdateState.SOAKING, UpdateState.ROLLED_BACK)
     node.kill()
-    node.reach(State.STUCK, State.ROLLED_BACK)
+    node.reach(UpdateState.STUCK, UpdateState.ROLLED_BACK)
     assert node.reason().endswith("cannot roll back from version 2: it migrates the data")
     assert "app 1" not in node.restarts
 
@@ -143,11 +145,11 @@ def test_an_application_delays_its_group_but_no_fall_back(tmp_path: Path) -> Non
     node.run_for(5)
     assert (node.reason("modem"), node.restarts) == ("app says not now: a call is on", [])
     busy.unlink()
-    node.reach(State.SOAKING, within_s=40)
+    node.reach(UpdateState.SOAKING, within_s=40)
     busy.touch()
     node.kill("modem")
-    node.reach(State.ROLLED_BACK, name="modem")
-    node.reach(State.ROLLED_BACK)
+    node.reach(UpdateState.ROLLED_BACK, name="modem")
+    node.reach(UpdateState.ROLLED_BACK)
     assert node.restarts == ["modem 2", "app 2", "app 1", "modem 1"]
     assert node.reason() == "modem failed: it is failed: dead"
 
@@ -158,7 +160,7 @@ def test_an_application_cannot_delay_an_update_for_ever(tmp_path: Path) -> None:
     node.want(node.release("2"))
     node.run_for(2)
     node.now_s += MAX_TEMPFAIL_S
-    node.reach(State.FAILED)
+    node.reach(UpdateState.FAILED)
     assert node.restarts == []
 
 
@@ -168,17 +170,19 @@ def test_a_group_changes_nothing_unless_all_are_staged(tmp_path: Path) -> None:
     node.run_for(5)
     assert node.reason("modem") == "it waits for app"
     node.want(replace(node.release("2"), version=".2"))
-    node.reach(State.FAILED, name="modem")
+    node.reach(UpdateState.FAILED, name="modem")
     assert node.reason("modem").startswith("app failed: stage: ")
     assert node.restarts == []
 
 
-@pytest.mark.parametrize("end", [State.SUCCEEDED, State.ROLLED_BACK])
-def test_a_group_that_has_begun_ends_together_despite_restarts(tmp_path: Path, end: State) -> None:
-    node, files = Node(tmp_path, *GROUP), ["bad"] * (end is State.ROLLED_BACK)
+@pytest.mark.parametrize("end", [UpdateState.SUCCEEDED, UpdateState.ROLLED_BACK])
+def test_a_group_that_has_begun_ends_together_despite_restarts(
+    tmp_path: Path, end: UpdateState
+) -> None:
+    node, files = Node(tmp_path, *GROUP), ["bad"] * (end is UpdateState.ROLLED_BACK)
     node.want(replace(node.release("2", name="modem"), soak_s=3.0), "modem")
     node.want(replace(node.release("2", *files), soak_s=3.0))
-    node.reach(State.APPLYING, name="modem")
+    node.reach(UpdateState.APPLYING, name="modem")
     for name in GROUP:  # The window closes.
         node.want(Target(), name)
     while (states := [node.states(name) for name in GROUP]) != [[end], [end]]:
@@ -195,7 +199,7 @@ def test_a_downgrade_of_the_machine_image_waits_until_its_mark_is_cleared(tmp_pa
     node.want(replace(older, config="{}", irreversible_versions={"1": "new schema"}))
     node.run_for(40)
 
-    assert (node.states(), node.restarts) == ([State.FAILED], [])
+    assert (node.states(), node.restarts) == ([UpdateState.FAILED], [])
     assert node.reason() == "cannot roll back from version 1: new schema"
     node.want(replace(older, config="{}"))
-    node.reach(State.SOAKING, State.FAILED)
+    node.reach(UpdateState.SOAKING, UpdateState.FAILED)

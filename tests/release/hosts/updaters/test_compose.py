@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from tests.conftest import find_program
 from tests.processes import ProcessStarter
 from tests.release.hosts.updaters.containers import SETTINGS, podman_machine
@@ -202,11 +202,11 @@ def test_an_application_gets_its_files_is_repaired_and_keeps_its_volume_until_it
     shop: Shop, start_process: ProcessStarter
 ) -> None:
     application, release = Application(start_process, shop.updater), shop.release("1")
-    done = (State.SUCCEEDED, "")
+    done = (UpdateState.SUCCEEDED, "")
     assert application.bring_to(release, text="open") == done
     assert application.after(lambda: shop.podman("rm", "--force", shop.container("web"))) == done
     assert shop.get("data/starts") == "11"
-    assert application.bring_to(release, text="wrong")[0] == State.FAILED
+    assert application.bring_to(release, text="wrong")[0] == UpdateState.FAILED
     assert shop.get("config/page") == "open"
 
     shop.podman("volume", "create", "of-another")

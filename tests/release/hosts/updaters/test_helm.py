@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
 from tests.process.secret_search import files_with
@@ -272,12 +272,12 @@ def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
     manager = ("--controllers=deployment", "--leader-elect=false", "--secure-port=0")
     kubeconfig = f"--kubeconfig={shop.updater.environment['KUBECONFIG']}"
     start_process("controllers", [find_program("kube-controller-manager"), kubeconfig, *manager])
-    application, done = Application(start_process, shop.updater), (State.SUCCEEDED, "")
+    application, done = Application(start_process, shop.updater), (UpdateState.SUCCEEDED, "")
     assert application.bring_to(shop.release("1"), db={"password": "hunter2"}) == done
     assert application.after(lambda: shop.run("kubectl set image deployment/web web=x")) == done
     assert shop.container["image"] == "web:1"
     refusal = 'stage: the release does not list the value "image" in allowed-values'
-    assert application.bring_to(shop.release("3"), image="x") == (State.FAILED, refusal)
+    assert application.bring_to(shop.release("3"), image="x") == (UpdateState.FAILED, refusal)
     shop.more_manifest = 'environment = { NAMESPACE = "other" }'
     assert "another NAMESPACE" in application.bring_to(shop.release("2"))[1]
 

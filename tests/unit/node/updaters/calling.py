@@ -14,8 +14,8 @@ from pathlib import Path
 
 import souverix.node
 from souverix.node.updates.file_list import FileChecker
-from souverix.node.updates.records import Measured
-from souverix.node.updates.updater import measured_in
+from souverix.node.updates.records import Measurement
+from souverix.node.updates.updater import parse_inspection
 from tests.machine import Machine
 from tests.processes import ProcessStarter
 
@@ -123,11 +123,11 @@ class Updater:
         lines = (line for line in output.splitlines() if not line.startswith(("file_", "release_")))
         return dict(line.split("=", 1) for line in lines)
 
-    def measure(self) -> Measured:
+    def measure(self) -> Measurement:
         """Returns what the updating process makes of `inspect`. The files are those that the updater sees."""
         root = self.machine.root if self.machine else ""
         output = self.call("inspect")[1].replace("file_root=", f"file_root={root}")
-        return measured_in(output, FileChecker(lambda: 0.0))
+        return parse_inspection(output, FileChecker(lambda: 0.0))
 
     def cut_at_every_step(self, verb: str, target: Target, scratch: Path) -> Iterator[int]:
         """Calls the verb again and again. Each time it is killed one program later, until it gets to its end.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from souverix.node.updates import records
 from souverix.node.updates.declaration import APPLICATION_FILE, PAYLOADS_DIRECTORY
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from souverix.payloads.files import name_of
 from souverix.trust.canonical_json import canonical_object
 from tests.processes import ProcessStarter
@@ -39,11 +39,13 @@ class Application:
         )
 
     @property
-    def record(self) -> records.Record:
+    def record(self) -> records.ComponentRecord:
         """What the process has written down."""
-        return records.read_record(self._shared, records.Record) or records.Record()
+        return (
+            records.read_record(self._shared, records.ComponentRecord) or records.ComponentRecord()
+        )
 
-    def after(self, action: Callable[[], object]) -> tuple[State, str]:
+    def after(self, action: Callable[[], object]) -> tuple[UpdateState, str]:
         """Returns how the update ends that follows from an action, and why."""
         before = self.record.history[:1]
         action()
@@ -53,7 +55,7 @@ class Application:
         last = self.record.history[0]
         return last.state, last.reason
 
-    def bring_to(self, release: Target, **values: object) -> tuple[State, str]:
+    def bring_to(self, release: Target, **values: object) -> tuple[UpdateState, str]:
         """Declares a release with a configuration."""
         assert release.payload
         shutil.copy(release.payload, self._shared / PAYLOADS_DIRECTORY / name_of(release.digest))
@@ -65,7 +67,7 @@ class Application:
         )
         return self.after(lambda: records.write_record(self._shared, target))
 
-    def end(self, removal: str) -> tuple[State, str]:
+    def end(self, removal: str) -> tuple[UpdateState, str]:
         """Declares it as removed or purged."""
         target = records.Target(updater=removal)
         return self.after(lambda: records.write_record(self._shared, target))

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import PAYLOADS_DIRECTORY, ComponentSettings
-from souverix.node.updates.records import Record, Target, read_record, write_record
-from souverix.node.updates.states import State
+from souverix.node.updates.records import ComponentRecord, Target, read_record, write_record
+from souverix.node.updates.states import UpdateState
 from tests.unit.node.updates.delivered import ENVIRONMENT, install_by_hand, store_archive
 
 SOAK_S = 40.0
@@ -75,14 +75,14 @@ class Node:
         end_s = self.now_s + duration_s
         self.run_until(lambda: self.now_s >= end_s, duration_s)
 
-    def reach(self, *states: State, name: str = "app", within_s: float = 30.0) -> None:
+    def reach(self, *states: UpdateState, name: str = "app", within_s: float = 30.0) -> None:
         """Runs until a component's updates have these states, the newest first."""
         self.run_until(lambda: self.states(name) == [*states], within_s)
 
-    def record(self, name: str = "app") -> Record:
-        return read_record(self.path / "components" / name, Record) or Record()
+    def record(self, name: str = "app") -> ComponentRecord:
+        return read_record(self.path / "components" / name, ComponentRecord) or ComponentRecord()
 
-    def states(self, name: str = "app") -> list[State]:
+    def states(self, name: str = "app") -> list[UpdateState]:
         return [update.state for update in self.record(name).updates]
 
     def reason(self, name: str = "app") -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.records import Target, Update
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 from souverix.settings.config_files import FILES_KEY
 from souverix.trust import secret_values
 from souverix.trust.documents import sha256_digest
@@ -38,7 +38,9 @@ class Host(Node):
         file.write_bytes(content)
         return Target(version=version, payload=digest)
 
-    def update(self, target: Target, end: State = State.SUCCEEDED, **changes: Any) -> Update:
+    def update(
+        self, target: Target, end: UpdateState = UpdateState.SUCCEEDED, **changes: Any
+    ) -> Update:
         """Waits for the end of the next update."""
         before = self.record().history
         self.want(replace(target, **changes))

@@ -26,13 +26,13 @@ def test_files_are_read_once_a_day_and_when_they_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files, now_s, read = listed(tmp_path, "a", "b"), 0.0, list[bytes]()
-    sha256_of = file_list._sha256_of  # noqa: SLF001
+    sha256_of = file_list._hash_file  # noqa: SLF001
 
     def counting(path: bytes) -> bytes:
         read.append(path[-1:])
         return sha256_of(path)
 
-    monkeypatch.setattr(file_list, "_sha256_of", counting)
+    monkeypatch.setattr(file_list, "_hash_file", counting)
     checker = FileChecker(lambda: now_s)
     assert [checker.damage(files), checker.damage(files), read] == ["", "", [b"a", b"b"]]
     now_s += READ_ALL_INTERVAL_S

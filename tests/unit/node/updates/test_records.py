@@ -6,17 +6,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from souverix.node.updates.records import (
-    Measured,
+    ComponentRecord,
+    Measurement,
     PayloadRef,
-    Record,
     Release,
     Target,
     Update,
+    add_to_history,
     encode_record,
     parse_record,
-    with_finished,
 )
-from souverix.node.updates.states import State
+from souverix.node.updates.states import UpdateState
 
 FILE = Path("record.json")
 DIGEST = "sha256:" + "a" * 64
@@ -26,39 +26,39 @@ RELEASE = Release(
 PLAIN = Target(version="2.0", payload=DIGEST)
 
 
-def _record(target: Target, measured: Measured) -> Record:
+def _record(target: Target, measured: Measurement) -> ComponentRecord:
     update = Update(target=replace(target, standing=target), previous=target)
-    return Record(measured=measured, update=update, history=(update,))
+    return ComponentRecord(measured=measured, update=update, history=(update,))
 
 
-LATER = _record(replace(PLAIN, release=RELEASE), Measured(version="2.0", digest=DIGEST))
+LATER = _record(replace(PLAIN, release=RELEASE), Measurement(version="2.0", digest=DIGEST))
 
 
 def test_later_fields_are_read_back() -> None:
-    assert parse_record(encode_record(LATER), Record, FILE) == LATER
+    assert parse_record(encode_record(LATER), ComponentRecord, FILE) == LATER
 
 
 def test_a_soak_and_its_terms_are_read_back() -> None:
     target = replace(
         PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), irreversible_reason="it migrates"
     )
-    soaking = Update(target=target, previous=PLAIN, state=State.SOAKING, soaked_s=1.5)
-    record = replace(_record(target, Measured()), soaking=soaking, compared_attempt="a")
-    assert parse_record(encode_record(record), Record, FILE) == record
+    soaking = Update(target=target, previous=PLAIN, state=UpdateState.SOAKING, soaked_s=1.5)
+    record = replace(_record(target, Measurement()), soaking=soaking, compared_attempt="a")
+    assert parse_record(encode_record(record), ComponentRecord, FILE) == record
 
 
 def test_a_field_of_a_later_version_is_ignored() -> None:
     content = encode_record(LATER).replace(b"{\n", b'{"colour": 1,')
-    assert parse_record(content, Record, FILE) == LATER
+    assert parse_record(content, ComponentRecord, FILE) == LATER
 
 
 def test_the_history_has_no_signatures_and_only_the_payloads_of_the_last_releases() -> None:
     history: tuple[Update, ...] = ()
     for name in "123345":
         target = Target(version=name, payload=f"sha256:{name * 64}", release=RELEASE)
-        state = State.ROLLED_BACK if name == "5" else State.SUCCEEDED
+        state = UpdateState.ROLLED_BACK if name == "5" else UpdateState.SUCCEEDED
         update = Update(target=replace(target, standing=target), previous=target, state=state)
-        history = with_finished(history, update)
+        history = add_to_history(history, update)
     assert [DIGEST in each.target.payloads for each in history] == [0, 1, 1, 0, 0, 0]
-    encoded = encode_record(Record(history=history))
+    encoded = encode_record(ComponentRecord(history=history))
     assert (encoded.count(b"size_bytes"), encoded.count(b"e30=")) == (2, 0)

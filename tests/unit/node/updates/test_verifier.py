@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from souverix.node.updates.records import Grade, Target
-from souverix.node.updates.verdicts import Proof
+from souverix.node.updates.verdicts import ReleaseProof
 from souverix.payloads.platforms import oci_architecture, platform_list
 from souverix.trust.documents import sha256_digest
 from tests.signers import pins
@@ -60,7 +60,7 @@ def test_below_the_highest_counter_only_a_recent_or_permitted_release_is_accepte
     assert ask(old, DEMANDING, highest_counter=3).proof is not None
     assert "counter 3 is below 7" in ask(old, DEMANDING, highest_counter=7).refusal
     assert grade_of(ask(old, highest_counter=7))[0] is Grade.SIGNATURE, "nobody demands more"
-    ran = (Proof.of(old),)
+    ran = (ReleaseProof.of(old),)
     assert ask(old, DEMANDING, highest_counter=7, recent=ran).proof is not None
     assert ask(target(), DEMANDING, highest_counter=7, recent=ran).proof is None
     namesake = (replace(ran[0], payload=OTHER, digest=OTHER),)

@@ -6,8 +6,8 @@ import base64
 from typing import Any
 
 from souverix.node.updates.records import Grade, Release, Target
-from souverix.node.updates.verdicts import Answer, Question
-from souverix.node.updates.verifier import answer
+from souverix.node.updates.verdicts import VerifierRequest, VerifierResponse
+from souverix.node.updates.verifier import handle_request
 from souverix.trust.documents import sha256_digest
 from tests.signers import Signer, pins
 
@@ -23,10 +23,12 @@ def target(*documents: bytes, payload: str = DIGEST, **release: Any) -> Target:
     return Target(version="2.0", payload=payload, release=Release(**release))
 
 
-def ask(desired: Target, text: str = PINS, component: str = "app", **ledger: Any) -> Answer:
-    return answer(Question(component=component, pins=text, target=desired, **ledger))
+def ask(
+    desired: Target, text: str = PINS, component: str = "app", **ledger: Any
+) -> VerifierResponse:
+    return handle_request(VerifierRequest(component=component, pins=text, target=desired, **ledger))
 
 
-def grade_of(found: Answer) -> tuple[Grade, str, int]:
+def grade_of(found: VerifierResponse) -> tuple[Grade, str, int]:
     assert found.proof is not None, found
     return found.proof.grade, found.proof.signer, found.proof.counter
