@@ -1,4 +1,4 @@
-"""Advisories: which nodes have known vulnerabilities, and what fixes them."""
+"""Finds the nodes that have known vulnerabilities, and the releases that fix them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from controller.rpc.host import Host
 
 
 def install(host: Host) -> None:
-    """Serves feeds and suppressions, and matches the advisories against the SBOMs. Needs the feature `supply`."""
+    """Installs advisory feeds, suppressions, SBOM matching and fix suggestions. Requires the `supply` feature."""
     feeds = install_feeds(host)
     install_matching(host, feeds, install_vex(host, feeds))
     install_fixes(host)

@@ -1,4 +1,4 @@
-"""The policies, baselines and results of attestation."""
+"""Attestation policies, baselines and results."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from souverix.v1 import attestation_pb2
 
 
 def install(host: Host) -> None:
-    """Serves attestation. The links of nodes check their statements."""
+    """Registers the attestation RPCs. Statements are verified separately, by `controller.nodelink`."""
     host.serve(attestation_pb2, AttestationService(host.replica))

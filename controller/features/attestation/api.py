@@ -1,4 +1,4 @@
-"""AttestationService: attestation policies, and the results for nodes.
+"""AttestationService: manages attestation policies and serves node attestation results.
 
 `controller/nodelink/attestation.py` challenges nodes; `controller/fleet/attestation` evaluates their statements.
 """
@@ -47,102 +47,111 @@ from federation.events.aspects import (
 from federation.events.identifiers import Key
 from souverix.v1 import attestation_pb2
 
-#: Maximum number of rules in a policy, and of values in a rule. Several times the kernels and releases in
-#: use at one time.
+#: Maximum number of rules per policy and allowed values per rule. This is several times the number of kernels and
+#: releases that a fleet runs at once.
 MAX_RULES: Final = 64
 MAX_ALLOWED: Final = 64
 
-#: More frequent challenges give no new information, but cost every node a measurement.
+#: More frequent challenges would add measurement load on every node for little benefit.
 MIN_INTERVAL_MS: Final = 10_000
 MAX_INTERVAL_MS: Final = 30 * 86_400_000
 MAX_AGE_MS: Final = 90 * 86_400_000
 
 
 class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
-    """The service of one replica."""
+    """Implements the attestation RPCs."""
 
     kind = SingletonKind(
         attestation_pb2.AttestationPolicy, "attestation-policy", ATTESTATION_POLICY
     )
 
     def check(self, spec: Any) -> None:
-        """Checks a spec. Raises `InvalidWrite`."""
+        """Validates an attestation policy spec. Raises `InvalidWrite`."""
         check_size(spec, "spec")
         if len(spec.rules) > MAX_RULES:
-            raise InvalidField("spec.rules", f"holds more than {MAX_RULES} rules")
+            raise InvalidField("spec.rules", f"must have at most {MAX_RULES} rules")
         for number, rule in enumerate(spec.rules):
             _check_rule(rule, f"spec.rules[{number}]")
         if len(spec.pinned_registers) > MAX_REGISTERS:
-            raise InvalidField("spec.pinned_registers", f"holds more than {MAX_REGISTERS}")
+            raise InvalidField(
+                "spec.pinned_registers", f"must have at most {MAX_REGISTERS} registers"
+            )
         for number, register in enumerate(spec.pinned_registers):
             check_register(register, f"spec.pinned_registers[{number}]")
-        _check_times(spec)
+        _check_durations(spec)
 
     def complete(
         self, resource: attestation_pb2.AttestationPolicy, facts: Facts, subject: str
     ) -> None:
-        """Adds what is in force in the domain."""
+        """Sets the domain's effective policy, which includes inherited rules."""
         resource.effective.CopyFrom(effective_policy_spec(facts, resource.domain))
 
     async def attest_node(
         self, request: attestation_pb2.AttestNodeRequest, caller: Caller
     ) -> attestation_pb2.AttestNodeResponse:
-        """Demands a new statement from a node."""
+        """Triggers a new attestation of a node."""
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_text(request.reason, "reason")
         domain = resolve_write_domain(self._state, subject, caller)
 
         def decide(context: WriteContext) -> None:
             require_node_in_domain(context.proposal, subject, domain)
-            _demand(context, domain, subject, request.reason)
+            _write_trigger(context, domain, subject, request.reason)
 
         def show(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
-            demand = ATTESTATION_TRIGGER.require(facts, domain, subject)
-            reply.trigger_time.CopyFrom(demand.time)
+            trigger = ATTESTATION_TRIGGER.require(facts, domain, subject)
+            reply.trigger_time.CopyFrom(trigger.time)
 
         return await write(self._replica, request, caller, domain, subject, decide, show)
 
     async def accept_measurements(
         self, request: attestation_pb2.AcceptMeasurementsRequest, caller: Caller
     ) -> attestation_pb2.AcceptMeasurementsResponse:
-        """Accepts a node's current measurements as the expected ones.
+        """Accepts a node's current measurements as its new baseline.
 
-        Raises `InvalidField` without a reason, and `WrongState` if the policy forbids a value.
+        Raises `InvalidField` if no reason is given, and `WrongState` if the policy forbids a value.
         """
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_digest(request.measurements_digest, "measurements_digest")
         check_text(request.reason, "reason")
         if not request.reason.strip():
-            raise InvalidField("reason", "is required: why is it in order?")
+            raise InvalidField(
+                "reason", "is required; explain why the new measurements are expected"
+            )
         domain = resolve_write_domain(self._state, subject, caller)
 
         def decide(context: WriteContext) -> None:
             proposal = context.proposal
             require_node_in_domain(proposal, subject, domain)
-            attestation = _acceptable(proposal, domain, subject, request.measurements_digest)
-            expected = resolve_attestation_policy(proposal, domain)
-            registers = {each.register: each.value for each in attestation.registers}
-            found = [each.register for each in attestation.findings if expected.boot_rules]
-            of_boot = [name for name in found if name in (*BOOT_RULES, BOOT_LOG)]
-            if broken := of_boot + find_forbidden_registers(registers, expected):
+            attestation = _require_attestation(
+                proposal, domain, subject, request.measurements_digest
+            )
+            policy = resolve_attestation_policy(proposal, domain)
+            registers = {
+                measurement.register: measurement.value for measurement in attestation.registers
+            }
+            flagged = [finding.register for finding in attestation.findings if policy.boot_rules]
+            boot_violations = [name for name in flagged if name in (*BOOT_RULES, BOOT_LOG)]
+            if violations := boot_violations + find_forbidden_registers(registers, policy):
                 raise WrongState(
-                    f"{subject}: {', '.join(broken)} cannot be accepted, for a rule of the domain's policy does not "
-                    f"allow it, or it was not measured; see 'souverixctl describe attestation-policy {domain}'",
+                    f"cannot accept {', '.join(violations)} for {subject}: not measured, or not allowed "
+                    "by the domain's attestation policy; see 'souverixctl describe "
+                    f"attestation-policy {domain}'",
                     subject=subject,
-                    registers=",".join(broken),
+                    registers=",".join(violations),
                 )
-            before = installed_baseline(proposal, domain, subject, proposal.wall_ms)
-            baseline = accept_measurements(registers, attestation.public_key, expected, before)
+            old_baseline = installed_baseline(proposal, domain, subject, proposal.wall_ms)
+            baseline = accept_measurements(registers, attestation.public_key, policy, old_baseline)
             baseline = replace(baseline, boot_digest=attestation.tpm.boot.digest)
-            if step_back_ms := attestation.tpm.counter_regression.time.ToMilliseconds():
-                baseline = replace(baseline, step_back_ms=step_back_ms)
+            if regression_ms := attestation.tpm.counter_regression.time.ToMilliseconds():
+                baseline = replace(baseline, step_back_ms=regression_ms)
             message = baseline_message(baseline, proposal.wall_ms, request.reason)
             context.write(domain, subject, ATTESTATION_BASELINE, message)
-            _demand(context, domain, subject, "measurements were accepted")
+            _write_trigger(context, domain, subject, "measurements were accepted")
 
         def show(facts: Facts, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
             now_ms = current_freshness(self._replica).now_ms
-            reply.attestation.CopyFrom(_attestation(facts, subject, domain, now_ms))
+            reply.attestation.CopyFrom(_attestation_message(facts, subject, domain, now_ms))
 
         return await write(self._replica, request, caller, domain, subject, decide, show)
 
@@ -154,41 +163,42 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         domain = require_node(self._state, subject).home.domain
         now_ms = current_freshness(self._replica).now_ms
         return attestation_pb2.GetAttestationResponse(
-            attestation=_attestation(self._state, subject, domain, now_ms)
+            attestation=_attestation_message(self._state, subject, domain, now_ms)
         )
 
 
-def _demand(context: WriteContext, domain: str, subject: str, reason: str) -> None:
-    """Writes a demand for a statement. Two demands never have the same time."""
+def _write_trigger(context: WriteContext, domain: str, subject: str, reason: str) -> None:
+    """Writes an attestation trigger whose timestamp is strictly later than the previous trigger's."""
     now_ms = context.proposal.wall_ms
-    earlier = ATTESTATION_TRIGGER.read(context.proposal, domain, subject)
-    if earlier is not None:
-        now_ms = max(now_ms, earlier.time.ToMilliseconds() + 1)
-    demand = attestation_pb2.AttestationTrigger(time=timestamp(now_ms), reason=reason)
-    context.write(domain, subject, ATTESTATION_TRIGGER, demand)
+    previous = ATTESTATION_TRIGGER.read(context.proposal, domain, subject)
+    if previous is not None:
+        now_ms = max(now_ms, previous.time.ToMilliseconds() + 1)
+    trigger = attestation_pb2.AttestationTrigger(time=timestamp(now_ms), reason=reason)
+    context.write(domain, subject, ATTESTATION_TRIGGER, trigger)
 
 
-def _acceptable(
+def _require_attestation(
     facts: Facts, domain: str, subject: str, digest: str
 ) -> attestation_pb2.NodeAttestation:
-    """Returns the attestation to accept. Raises `WrongState` if there is none, or the last one has another digest."""
+    """Returns a node's latest attestation. Raises `WrongState` if there is none or it does not match `digest`."""
     recorded: attestation_pb2.NodeAttestation | None = ATTESTATION.read(facts, domain, subject)
     if recorded is None or not recorded.measurements_digest:
         raise WrongState(
-            f"no statement of {subject} is known here; demand one with 'souverixctl create attestation "
-            f"{subject.partition('/')[2]} --wait'",
+            f"this controller has no measurements for {subject}; request them with 'souverixctl "
+            f"create attestation {subject.partition('/')[2]} --wait'",
             subject=subject,
         )
     if recorded.measurements_digest != digest:
         raise WrongState(
-            f"{subject} has measured something else since: {recorded.measurements_digest}; look at it, then decide",
+            f"the measurements of {subject} have changed to {recorded.measurements_digest}; review "
+            "them before accepting",
             subject=subject,
             measurements_digest=recorded.measurements_digest,
         )
     return recorded
 
 
-def _attestation(
+def _attestation_message(
     facts: Facts, subject: str, domain: str, now_ms: int
 ) -> attestation_pb2.Attestation:
     reply = attestation_pb2.Attestation(
@@ -212,9 +222,9 @@ def _attestation(
     if baseline is not None:
         reply.baseline.CopyFrom(baseline.body())
         reply.baseline_writer = baseline.principal
-    demand = ATTESTATION_TRIGGER.read(facts, domain, subject)
-    if demand is not None:
-        reply.trigger.CopyFrom(demand)
+    trigger = ATTESTATION_TRIGGER.read(facts, domain, subject)
+    if trigger is not None:
+        reply.trigger.CopyFrom(trigger)
     return reply
 
 
@@ -224,24 +234,25 @@ def _check_rule(rule: attestation_pb2.RegisterRule, field: str) -> None:
         if rule.allowed:
             raise InvalidField(f"{field}.allowed", f"must be empty: {rule.register} is a boot rule")
     elif not 1 <= len(rule.allowed) <= MAX_ALLOWED:
-        raise InvalidField(f"{field}.allowed", f"names 1 to {MAX_ALLOWED} values")
+        raise InvalidField(f"{field}.allowed", f"must have 1 to {MAX_ALLOWED} values")
     for number, value in enumerate(rule.allowed):
         check_digest(value, f"{field}.allowed[{number}]")
 
 
 def check_register(register: str, field: str) -> None:
-    """Checks the name of a register. Raises `InvalidField`."""
+    """Validates a register name. Raises `InvalidField`."""
     if not REGISTER_PATTERN.fullmatch(register):
         raise InvalidField(
             field,
-            f"{register[:80]!r} is no name of a register, such as agent.program (docs/security/hardware.md)",
+            f"{register[:80]!r} is not a valid register name, such as agent.program (see "
+            "docs/security/hardware.md)",
         )
 
 
-def _check_times(spec: attestation_pb2.AttestationPolicySpec) -> None:
+def _check_durations(spec: attestation_pb2.AttestationPolicySpec) -> None:
     interval_ms = _milliseconds(spec.interval) if spec.HasField("interval") else None
     if interval_ms is not None and not MIN_INTERVAL_MS <= interval_ms <= MAX_INTERVAL_MS:
-        raise InvalidField("spec.interval", "is 10 s to 30 days")
+        raise InvalidField("spec.interval", "must be between 10 s and 30 days")
     if not spec.HasField("max_age"):
         return
     max_age_ms = _milliseconds(spec.max_age)
@@ -249,10 +260,10 @@ def _check_times(spec: attestation_pb2.AttestationPolicySpec) -> None:
     if not min_age_ms <= max_age_ms <= MAX_AGE_MS:
         raise InvalidField(
             "spec.max_age",
-            f"is {min_age_ms // 1000} s (twice the interval) to 90 days: what is renewed less often runs "
-            "out between two challenges",
+            f"must be between {min_age_ms // 1000} s (twice the interval) and 90 days, so that "
+            "attestations do not expire between challenges",
         )
 
 
-def _milliseconds(span: Duration) -> int:
-    return span.seconds * 1000 + span.nanos // 1_000_000
+def _milliseconds(duration: Duration) -> int:
+    return duration.seconds * 1000 + duration.nanos // 1_000_000

@@ -1,4 +1,4 @@
-"""The TPMs that domains know: lists of endorsement keys, and trusted manufacturers."""
+"""Manages the TPMs that a domain trusts: endorsement key allowlists and manufacturer CAs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from souverix.v1 import endorsement_pb2
 
 
 def install(host: Host) -> None:
-    """Serves lists and manufacturers."""
+    """Registers the endorsement key and TPM manufacturer RPCs."""
     keys = EndorsementKeyMethods(host.replica)
     host.on_stop(keys.stop)
     host.serve(endorsement_pb2, keys, TpmManufacturerMethods(host.replica))

@@ -1,4 +1,4 @@
-"""EndorsementService: lists of endorsement keys, and manufacturers of TPMs."""
+"""EndorsementService: manages endorsement key allowlists and trusted TPM manufacturers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
-from controller.features.endorsement.entries import ImportCheck, NodeIndex
+from controller.features.endorsement.entries import KeyImportValidator, NodeKeyIndex
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import Facts, get_authority_table, timestamp
@@ -30,59 +30,60 @@ from souverix.internal.v1.facts_pb2 import Existence
 from souverix.tpm.endorsement import ManufacturerAuthorities
 from souverix.v1 import endorsement_pb2
 
-#: Most entries of one request. Other calls wait while they are drafted.
+#: Maximum number of entries per request. Preparing their writes blocks other requests.
 MAX_ENTRIES = 200
 
-#: Most bytes of a manufacturer's certificates: 64 with RSA keys, and half of what an event may have.
+#: Maximum size of a manufacturer's CA bundle: enough for 64 RSA certificates, and half the event size limit.
 MAX_CERTIFICATES_BYTES = 128 * 1024
 
 
 class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
-    """The lists of one replica."""
+    """Implements the endorsement key RPCs."""
 
     kind = ResourceKind(endorsement_pb2.EndorsementKey, hardware.ENTRIES, ENDORSEMENT_KEY)
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._index = NodeIndex()
-        #: The entries that the index has yet to read. None: nobody has needed it.
+        self._index = NodeKeyIndex()
+        #: The entries that still have to be indexed, or None until the index is first used.
         self._unread: list[tuple[str, str]] | None = None
         self._listening = contextlib.ExitStack()
 
     async def import_endorsement_keys(
         self, request: endorsement_pb2.ImportEndorsementKeysRequest, caller: Caller
     ) -> endorsement_pb2.ImportEndorsementKeysResponse:
-        """Adds all entries, or none. Raises `InvalidWrite`, `NotFound`, `WrongState`."""
+        """Imports entries atomically. Raises `InvalidWrite`, `NotFound` or `WrongState`."""
         domain = check_id(request.domain, "domain")
         if not 0 < len(request.entries) <= MAX_ENTRIES:
             raise InvalidField("entries", f"must have 1 to {MAX_ENTRIES} entries")
         await self._complete_index()
-        sees = partial(self._replica.authorizer.allows, Role.VIEWER, caller)
-        outcome = endorsement_pb2.ImportEndorsementKeysResponse()
+        can_view = partial(self._replica.authorizer.allows, Role.VIEWER, caller)
+        result = endorsement_pb2.ImportEndorsementKeysResponse()
 
-        def passes(facts: Facts) -> bool:
+        def validate(facts: Facts) -> bool:
             check_domain(facts, domain)
-            check = ImportCheck(facts, self._index, domain, request.replace, sees)
+            check = KeyImportValidator(facts, self._index, domain, request.replace, can_view)
             problems = check.problems(request.entries)
             if problems and not request.validate_only:
                 position, problem = min(problems.items())
                 raise WrongState(f"entries[{position}]: {problem}", domain=domain)
-            outcome.Clear()
-            outcome.problems.update(problems)
+            result.Clear()
+            result.problems.update(problems)
             return not problems
 
         def decide(context: WriteContext) -> None:
-            for entry in request.entries if passes(context.proposal) else ():
+            for entry in request.entries if validate(context.proposal) else ():
                 subject = hardware.entry_subject(entry.fingerprint)
                 if hardware.read_key_entry(context.proposal, domain, subject) != entry:
                     self._draft(context, domain, subject, entry)
-                    outcome.changed_count += 1
-                    if not request.validate_only:  # For the next request in the same commit.
+                    result.changed_count += 1
+                    # Make the entry visible to later requests in the same commit.
+                    if not request.validate_only:
                         self._index.note(context.proposal, domain, subject)
 
-        # Before the call is forwarded: a controller above also knows the lists and the nodes of other zones.
-        if not passes(self._state):
-            return outcome
+        # Validate before forwarding, because an upstream controller also knows other zones' allowlists and nodes.
+        if not validate(self._state):
+            return result
         return await write(
             self._replica,
             request,
@@ -90,7 +91,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             domain,
             f"domains/{domain}",
             decide,
-            lambda facts, reply: reply.MergeFrom(outcome),
+            lambda facts, reply: reply.MergeFrom(result),
         )
 
     async def list_endorsement_keys(self, request: Any, caller: Caller) -> Any:
@@ -100,16 +101,16 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         return await self.list(request, caller)
 
     def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
-        """Returns the names of the entries that a list may show, in order."""
+        """Returns the sorted names of the entries that can match a list request."""
         if not request.node:
             return super().candidates(request, scope)
-        found = self._index.entries_of(self._state, request.node)
-        return sorted(self.kind.name(*each) for each in found if scope.holds(each[0]))
+        entries = self._index.entries_of(self._state, request.node)
+        return sorted(self.kind.name(*entry) for entry in entries if scope.holds(entry[0]))
 
     def complete(
         self, resource: endorsement_pb2.EndorsementKey, facts: Facts, subject: str
     ) -> None:
-        """Adds whether the TPM has enrolled."""
+        """Sets `enroll_time` if the TPM has enrolled."""
         node_at = find_node(facts, f"nodes/{resource.spec.node}", resource.domain)
         if node_at and get_authority_table(facts).is_within(node_at.home.domain, resource.domain):
             binding = read_active_binding(facts, node_at.home.domain, node_at.node_id)
@@ -117,7 +118,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
                 resource.enroll_time.CopyFrom(binding.time)
 
     async def stop(self) -> None:
-        """Stops following the log."""
+        """Stops updating the index."""
         self._listening.close()
 
     def _draft(
@@ -150,7 +151,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
 
 
 class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
-    """The manufacturers of one replica."""
+    """Implements the TPM manufacturer RPCs."""
 
     kind = ResourceKind(endorsement_pb2.TpmManufacturer, hardware.MANUFACTURERS, TPM_MANUFACTURER)
 
@@ -159,7 +160,8 @@ class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
         check_text(spec.certificates, "spec.certificates", MAX_CERTIFICATES_BYTES)
         if "PRIVATE KEY" in spec.certificates:
             raise InvalidField(
-                "spec.certificates", "has a private key, which every viewer could read"
+                "spec.certificates",
+                "must not contain a private key, because every viewer can read this field",
             )
         try:
             ManufacturerAuthorities(spec.certificates)
@@ -169,6 +171,6 @@ class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
     def complete(
         self, resource: endorsement_pb2.TpmManufacturer, facts: Facts, subject: str
     ) -> None:
-        """Adds the roots."""
-        if authorities := hardware.read_manufacturer_cas(facts, resource.domain, subject):
-            resource.roots.update(authorities.roots)
+        """Lists the manufacturer's root CAs in `roots`."""
+        if cas := hardware.read_manufacturer_cas(facts, resource.domain, subject):
+            resource.roots.update(cas.roots)

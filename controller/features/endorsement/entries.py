@@ -1,4 +1,4 @@
-"""Decides whether an entry may be added to a list of endorsement keys. One key has one name, and one name one key."""
+"""Validates new endorsement key allowlist entries. Keys and node IDs must map one-to-one."""
 
 from __future__ import annotations
 
@@ -21,52 +21,52 @@ from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 
-#: Largest entry, so that those of one request fit into a commit.
+#: Maximum entry size, chosen so that a full request fits in one commit.
 MAX_ENTRY_BYTES = 1024
 
 
-class NodeIndex:
-    """Finds the entries that name a node. It forgets nothing, and checks each find against the facts."""
+class NodeKeyIndex:
+    """An append-only index from node IDs to allowlist entries. Lookups skip entries that are no longer current."""
 
     def __init__(self) -> None:
         self._places: dict[str, tuple[tuple[str, str], ...]] = {}
 
     def note(self, facts: Facts, domain: str, subject: str) -> None:
-        """Notes an entry that was written."""
+        """Indexes an entry after it has been written."""
         entry = ENDORSEMENT_KEY.read(facts, domain, subject)
         if entry is not None and (domain, subject) not in (
-            known := self._places.get(entry.node, ())
+            entries := self._places.get(entry.node, ())
         ):
-            self._places[entry.node] = (*known, (domain, subject))
+            self._places[entry.node] = (*entries, (domain, subject))
 
     def entries_of(self, facts: Facts, node: str) -> Iterator[tuple[str, str]]:
-        """Yields domain and subject of each entry that names a node."""
+        """Yields (domain, subject) for each of a node's entries."""
         for domain, subject in self._places.get(node, ()):
             entry = read_key_entry(facts, domain, subject)
             if entry is not None and entry.node == node and is_known_domain(facts, domain):
                 yield domain, subject
 
 
-class ImportCheck(NamedTuple):
-    """Checks entries for the list of one domain."""
+class KeyImportValidator(NamedTuple):
+    """Validates entries before they are imported into a domain's allowlist."""
 
     facts: Facts
-    by_node: NodeIndex
+    by_node: NodeKeyIndex
     domain: str
-    #: As in `ImportEndorsementKeysRequest`.
+    #: Whether conflicting entries and existing nodes may be replaced.
     replace: bool
-    #: Tells whether the caller may see a domain. Messages name no other.
+    #: Returns whether the caller may view a domain. Error messages do not reveal other domains' names.
     sees: Callable[[str], bool]
 
     def problems(self, entries: Sequence[EndorsementKeySpec]) -> dict[int, str]:
-        """Returns why entries cannot be listed, by their position."""
+        """Returns an error message for each invalid entry, keyed by its index."""
         problems, seen = {}, set[str]()
         for position, entry in enumerate(entries):
             subject = entry_subject(entry.fingerprint)
             try:
-                _check_form(entry)
+                _validate_fields(entry)
                 if subject in seen or entry.node in seen:
-                    raise WrongState("an earlier entry has the same key or the same node")
+                    raise WrongState("duplicates the key or node of an earlier entry")
                 if read_key_entry(self.facts, self.domain, subject) != entry:
                     self._check_lists(entry, subject)
                     self._check_node(entry)
@@ -76,24 +76,33 @@ class ImportCheck(NamedTuple):
         return problems
 
     def _check_lists(self, entry: EndorsementKeySpec, subject: str) -> None:
-        for each in iter_listings(self.facts, entry.fingerprint):
-            self._require_own(each.domain, "the key")
-        if not self.replace and (old := read_key_entry(self.facts, self.domain, subject)):
-            how = "with other labels or tags" if old.node == entry.node else f"for node {old.node}"
-            raise WrongState(f"the key is listed {how}; --replace changes that entry")
+        for listing in iter_listings(self.facts, entry.fingerprint):
+            self._require_own(listing.domain, "the key")
+        if not self.replace and (existing := read_key_entry(self.facts, self.domain, subject)):
+            difference = (
+                "with different labels or tags"
+                if existing.node == entry.node
+                else f"for node {existing.node}"
+            )
+            raise WrongState(
+                f"the key is already registered {difference}; use --replace to update the entry"
+            )
         for domain, _ in self.by_node.entries_of(self.facts, entry.node):
             self._require_own(domain, f"node {entry.node}")
             if not self.replace:
                 raise WrongState(
-                    f"node {entry.node} is listed with another key; --replace removes that entry"
+                    f"node {entry.node} is already registered with a different key; use --replace to "
+                    "replace the entry"
                 )
 
-    def _require_own(self, domain: str, what: str) -> None:
+    def _require_own(self, domain: str, description: str) -> None:
         if domain != self.domain:
-            raise WrongState(f"{what} is listed in {self._named(domain)}; delete it there first")
+            raise WrongState(
+                f"{description} is already registered in {self._named(domain)}; delete that entry first"
+            )
 
     def _check_node(self, entry: EndorsementKeySpec) -> None:
-        """Raises `WrongState` if the TPM would take the place of a node unasked, or beyond the caller's rights."""
+        """Raises `WrongState` if the node ID is deleted, is out of scope, or would be taken over without `replace`."""
         facts, node = self.facts, entry.node
         site = enrolling_domain(facts, self.domain)
         home = find_node_home(facts, f"nodes/{node}", site)
@@ -104,19 +113,22 @@ class ImportCheck(NamedTuple):
             domain, self.domain
         ):
             raise WrongState(
-                f"the name {node} is taken in {self._named(domain)}; list it there, or choose another name"
+                f"node ID {node} is already in use in {self._named(domain)}; register the key in that "
+                "domain, or choose another ID"
             )
         if not exists(facts, domain, f"nodes/{node}"):
-            raise WrongState(f"node {node} was deleted, and ids are never used again")
+            raise WrongState(f"node {node} was deleted, and node IDs cannot be reused")
         binding = read_active_binding(facts, domain, node)
         if not self.replace and not (binding and binding.endorsement_key == entry.fingerprint):
-            raise WrongState(f"node {node} exists; with --replace, this TPM can become that node")
+            raise WrongState(
+                f"node {node} already exists; use --replace to allow this TPM to enroll as that node"
+            )
 
     def _named(self, domain: str) -> str:
         return domain if self.sees(domain) else "another domain"
 
 
-def _check_form(entry: EndorsementKeySpec) -> None:
+def _validate_fields(entry: EndorsementKeySpec) -> None:
     if not re.fullmatch("[0-9a-f]{64}", entry.fingerprint):
         raise InvalidField("fingerprint", "must be 64 lower-case hexadecimal digits")
     check_id(entry.node, "node")

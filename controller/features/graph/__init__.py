@@ -8,5 +8,5 @@ from souverix.v1 import graph_pb2
 
 
 def install(host: Host) -> None:
-    """Serves the graph."""
+    """Registers the graph RPCs."""
     host.serve(graph_pb2, GraphService(host.replica, host.links.peers))

@@ -1,6 +1,6 @@
-"""GraphService: the fleet graph, and relationships, which are its declared edges.
+"""GraphService: queries the fleet graph, and manages relationships (user-declared edges).
 
-An edge is stored in the nearest domain that contains both its ends (docs/decisions/0020).
+A relationship is stored in the lowest domain that contains both endpoints, so that its owner has authority over both.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from controller.auth.caller import Caller
 from controller.features.graph.grouped import GroupedGraph
 from controller.features.graph.grouped_impact import add_impacts
 from controller.features.graph.health import fill_health
-from controller.features.graph.reads import GraphReads
+from controller.features.graph.reads import GraphReader
 from controller.features.graph.watches import GraphWatch
 from controller.fleet.edges import (
     declared_edge,
@@ -45,17 +45,16 @@ from souverix.v1 import graph_pb2
 #: Maximum number of values in one filter field.
 MAX_FILTER_VALUES = 64
 
-#: Hexadecimal digits of a generated id: 64 bits, so that no two edges of a domain get the same one.
+#: The number of hex digits in a generated ID. With 64 bits, collisions within a domain are negligible.
 GENERATED_ID_DIGITS = 16
 
 
-#: Delay in ms from which a peer with a session counts as catching up. A shorter delay is normal traffic on
-#: its way.
+#: The sync lag at which a connected peer is considered to be catching up. A shorter lag is normal in-flight traffic.
 CATCHING_UP_AFTER_MS = 10_000
 
 
 class GraphService(ResourceMethods[graph_pb2.Relationship]):
-    """The service of one replica. `peers` returns the state of its own links."""
+    """Implements the graph and relationship RPCs. `peers` returns the state of this replica's sync links."""
 
     kind = ResourceKind(graph_pb2.Relationship, "relationships", RELATIONSHIP)
     check = staticmethod(check_relationship)
@@ -66,18 +65,18 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self._index = replica.nodes.graph
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Declares an edge. Without a domain or an id, both follow from the ends and the type."""
+        """Creates a relationship. The default domain and ID are derived from its endpoints and type."""
         check_relationship(request.spec)
-        full = graph_pb2.CreateRelationshipRequest()
-        full.CopyFrom(request)
-        full.domain = request.domain or _owning_domain(self._state, request.spec)
-        full.relationship_id = request.relationship_id or generated_id(request.spec)
-        return await super().create(full, caller)
+        resolved_request = graph_pb2.CreateRelationshipRequest()
+        resolved_request.CopyFrom(request)
+        resolved_request.domain = request.domain or _owning_domain(self._state, request.spec)
+        resolved_request.relationship_id = request.relationship_id or generated_id(request.spec)
+        return await super().create(resolved_request, caller)
 
     def complete(self, resource: graph_pb2.Relationship, facts: Facts, subject: str) -> None:
-        """Adds the health of an edge."""
+        """Sets the relationship's health."""
         edge = declared_edge(facts, resource.domain, subject)
-        # Who may read the edge may know its health, also if one of its ends has moved out of its domain.
+        # Anyone who can read the edge may see its health, even if an endpoint has moved out of the edge's domain.
         condition = (
             self._reads(is_always_visible).evaluator.condition_of(edge)
             if edge is not None
@@ -87,7 +86,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             fill_health(resource.health, condition)
 
     def matches(self, request: Any, resource: graph_pb2.Relationship) -> bool:
-        """Tells whether a list or a watch shows an edge."""
+        """Returns whether a relationship passes the filters of a list or watch request."""
         spec = resource.spec
         return (
             (not request.types or spec.type in request.types)
@@ -96,10 +95,10 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         )
 
     def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
-        """Returns the names of the edges in the scope, or of those at the requested vertex. Raises `InvalidWrite`."""
+        """Returns the relationship names in scope, narrowed to the requested vertex if any. Raises `InvalidWrite`."""
         for field in ("types", "tags"):
             if len(getattr(request, field)) > MAX_FILTER_VALUES:
-                raise InvalidField(field, f"holds more than {MAX_FILTER_VALUES} values")
+                raise InvalidField(field, f"must have at most {MAX_FILTER_VALUES} values")
         vertex = request.vertex
         collection, _, vertex_id = vertex.partition("/")
         if vertex and (collection not in (DOMAINS, NODES) or not is_valid_id(vertex_id)):
@@ -107,7 +106,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
                 "vertex", f'{vertex[:160]!r} is not of the form "nodes/{{id}}" or "domains/{{id}}"'
             )
         if not vertex or hasattr(request, "resume_token"):
-            # A resumed watch must also report edges that are deleted, and no longer in the index.
+            # A resumed watch must also report deleted edges, which are no longer in the index.
             return super().candidates(request, scope)
         edges = self._index.edges()
         names = {edge.relationship for edge in (*edges.out_of(vertex), *edges.into(vertex))}
@@ -116,35 +115,35 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     async def get_graph(
         self, request: graph_pb2.GetGraphRequest, caller: Caller
     ) -> graph_pb2.GetGraphResponse:
-        """Returns the part of the graph around a vertex, now or as it was known at a past time."""
-        sees = self._replica.authorizer.sees(caller)
+        """Returns the subgraph around a vertex, optionally as of an earlier time."""
+        can_view = self._replica.authorizer.sees(caller)
         if not request.HasField("as_of_time"):
-            return (await self._filtered_reads(request, sees)).surroundings_of(request)
+            return (await self._filtered_reads(request, can_view)).surroundings_of(request)
         time_ms, domain = parse_as_of_time_ms(request), self._domain_of(request.root)
         domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(
             domain
         )
         facts = await all_records_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
-        nodes = await self._selection(request, domains, sees)
-        reads = GraphReads(facts, load_declared_edges(facts), freshness, sees, nodes=nodes)
+        nodes = await self._selection(request, domains, can_view)
+        reads = GraphReader(facts, load_declared_edges(facts), freshness, can_view, nodes=nodes)
         return reads.surroundings_of(request)
 
     async def get_grouped_graph(
         self, request: graph_pb2.GetGroupedGraphRequest, caller: Caller
     ) -> graph_pb2.GetGroupedGraphResponse:
-        """Returns the graph of a subtree with its nodes in groups, now or as it was known at a past time."""
-        replica, sees = self._replica, self._replica.authorizer.sees(caller)
+        """Returns a subtree's graph with similar nodes grouped, optionally as of an earlier time."""
+        replica, can_view = self._replica, self._replica.authorizer.sees(caller)
         request.domain = request.domain or replica.config.controller.domain
         domains = DomainScope(replica, request).domains()
         if request.HasField("as_of_time"):
             facts = await all_records_at(replica, domains, parse_as_of_time_ms(request))
             nodes = await select_nodes(replica, request, domains)
             freshness = freshness_at(replica, facts, parse_as_of_time_ms(request))
-            reads, pending = GraphReads(facts, load_declared_edges(facts), freshness, sees), 0
+            reads, pending = GraphReader(facts, load_declared_edges(facts), freshness, can_view), 0
         else:
             nodes = await select_nodes(replica, request, domains)
-            reads, pending = self._reads(sees), replica.nodes.freshness().pending
+            reads, pending = self._reads(can_view), replica.nodes.freshness().pending
         graph = GroupedGraph(reads, nodes, domains)
         add_impacts(graph, request.failing_vertex)
         graph.reply.pending_node_count = pending
@@ -153,17 +152,17 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     async def watch_graph(
         self, request: graph_pb2.WatchGraphRequest, caller: Caller
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
-        """Streams the part of the graph around a vertex, then every change."""
+        """Streams the subgraph around a vertex, followed by its changes."""
         reads = partial(self._filtered_reads, request, self._replica.authorizer.sees(caller))
-        async for step in GraphWatch(reads, self._change_marker, request).steps(
+        async for response in GraphWatch(reads, self._change_marker, request).steps(
             request.resume_token
         ):
-            yield step
+            yield response
 
     async def get_impact(
         self, request: graph_pb2.GetImpactRequest, caller: Caller
     ) -> graph_pb2.GetImpactResponse:
-        """Returns what depends on a vertex."""
+        """Returns the vertices that would be affected if a vertex failed."""
         return self._reads(self._replica.authorizer.sees(caller)).impact(request)
 
     async def find_paths(
@@ -173,26 +172,24 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         return self._reads(self._replica.authorizer.sees(caller)).paths(request)
 
     async def _selection(
-        self, request: Any, domains: Iterable[str], sees: DomainVisibility
+        self, request: Any, domains: Iterable[str], can_view: DomainVisibility
     ) -> NodeSelection | None:
         if not request.node_filter:
             return None
-        return await select_nodes(self._replica, request, [*filter(sees, domains)])
+        return await select_nodes(self._replica, request, [*filter(can_view, domains)])
 
-    async def _filtered_reads(self, request: Any, sees: DomainVisibility) -> GraphReads:
-        nodes = await self._selection(request, self._state.authority.records, sees)
-        return self._reads(sees, nodes)
+    async def _filtered_reads(self, request: Any, can_view: DomainVisibility) -> GraphReader:
+        nodes = await self._selection(request, self._state.authority.records, can_view)
+        return self._reads(can_view, nodes)
 
-    def _reads(self, sees: DomainVisibility, nodes: NodeSelection | None = None) -> GraphReads:
+    def _reads(self, can_view: DomainVisibility, nodes: NodeSelection | None = None) -> GraphReader:
         freshness = current_freshness(self._replica)
-        return GraphReads(
-            self._state, self._index.edges(), freshness, sees, self._catching_up(), nodes
+        return GraphReader(
+            self._state, self._index.edges(), freshness, can_view, self._catching_up(), nodes
         )
 
     def _domain_of(self, vertex: str) -> str:
-        """Returns the domain in which a vertex lives, or lived; for a domain, itself. By default, that of this
-        controller.
-        """
+        """Returns a vertex's current or last domain, defaulting to this controller's. A domain maps to itself."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             home = find_node_home(self._state, vertex)
@@ -202,7 +199,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         return vertex_id or self._replica.config.controller.domain
 
     def _change_marker(self) -> Hashable:
-        """Returns a value that changes with each commit and with each change of a session here."""
+        """Returns a value that changes on every commit and whenever a sync session changes state."""
         sessions = frozenset((view.controller, view.phase) for view in self._peers())
         return self._replica.state.next_offset, sessions, self._catching_up()
 
@@ -211,26 +208,27 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             view.controller
             for view in self._peers()
             if view.phase is SyncPhase.SYNCING
-            and view.next_sync_ms is None  # Else it is held back on purpose.
+            and view.next_sync_ms is None  # Lag is expected between scheduled syncs.
             and view.debt is not None
             and view.debt.behind_ms >= CATCHING_UP_AFTER_MS
         )
 
 
 def generated_id(spec: graph_pb2.RelationshipSpec) -> str:
-    """Returns the id of an edge that was declared without one. It depends only on the ends and the type."""
+    """Derives a relationship's default ID from its endpoints and type."""
     start, end = edge_endpoints(spec)
     preimage = f"{start}\0{end}\0{spec.type}".encode()
     return f"r-{hashlib.sha256(preimage).hexdigest()[:GENERATED_ID_DIGITS]}"
 
 
 def _owning_domain(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
-    """Returns the domain that stores an edge. Raises `NotFound` with advice if an end is not known here."""
+    """Returns the domain that should store a relationship. Raises `NotFound` if an endpoint is unknown."""
     try:
-        one, other = endpoint_domains(facts, spec)
+        start_domain, end_domain = endpoint_domains(facts, spec)
     except NotFound as error:
         raise NotFound(
-            f"{error}; name the domain that holds both ends, or ask the controller of one above them",
+            f"{error}; specify the domain that contains both endpoints, or send the request to the "
+            "controller of a common ancestor domain",
             **error.metadata,
         ) from error
-    return common_ancestor(committed_state(facts).authority, one, other)
+    return common_ancestor(committed_state(facts).authority, start_domain, end_domain)

@@ -1,7 +1,7 @@
-"""Computes the present health of an edge. It is computed for each request and never stored.
+"""Computes edge health on every request. Health is never stored.
 
-If a controller has no contact with a part of the fleet, the health there is unknown. Since when is taken from the
-connectivity of nodes and from the links between controllers (docs/concepts/twins.md).
+Health is unknown in any part of the fleet that this controller cannot reach. The time at which contact was lost comes
+from node connectivity and controller link states (see docs/concepts/twins.md).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from controller.features.graph.surroundings import Surroundings
+from controller.features.graph.surroundings import FleetTopology
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import declaring_domain
 from controller.fleet.facts import (
@@ -27,8 +27,8 @@ from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from souverix.v1 import graph_pb2, lifecycle_pb2, node_pb2
 
 
-class Health(enum.IntEnum):
-    """The health of an edge. The numbers are those of the protocol (`souverix.v1.EdgeHealthState`)."""
+class HealthState(enum.IntEnum):
+    """The health of an edge. Values match `souverix.v1.EdgeHealthState`."""
 
     OK = 1
     DEGRADED = 2
@@ -36,18 +36,18 @@ class Health(enum.IntEnum):
     UNKNOWN = 4
 
 
-class Condition(NamedTuple):
-    """The health of a vertex or an edge, and since when it is unknown or a link is down (ms since the epoch)."""
+class HealthCondition(NamedTuple):
+    """The health of a vertex or edge. `since_ms` is the Unix time at which contact was lost, if applicable."""
 
-    health: Health
+    health: HealthState
     reason: str = ""
     since_ms: int | None = None
 
 
-FINE = Condition(Health.OK)
+HEALTHY = HealthCondition(HealthState.OK)
 
-#: Of two conditions, the one with the higher rank counts. DOWN ranks above UNKNOWN, because it is certain.
-_RANK = {Health.OK: 0, Health.DEGRADED: 1, Health.UNKNOWN: 2, Health.DOWN: 3}
+#: The higher rank wins when conditions are combined. DOWN outranks UNKNOWN, because it is certain.
+_RANK = {HealthState.OK: 0, HealthState.DEGRADED: 1, HealthState.UNKNOWN: 2, HealthState.DOWN: 3}
 
 #: Phases in which a node provides no service to others.
 _OUT_OF_SERVICE = {
@@ -55,127 +55,143 @@ _OUT_OF_SERVICE = {
     lifecycle_pb2.LIFECYCLE_PHASE_RETIRED: "RETIRED",
 }
 
-#: Modes in which a node has a link that does not work normally.
-_POORLY_LINKED = (Mode.DELAYED, Mode.EDGE_CACHED, Mode.RETURNING, Mode.REPLAYING)
+#: Connectivity modes in which a node's link is degraded.
+_DEGRADED_MODES = (Mode.DELAYED, Mode.EDGE_CACHED, Mode.RETURNING, Mode.REPLAYING)
 
-#: The health of the edge from a node to its relay or controller, by the node's mode.
-DELIVERY: dict[int, Health] = {
-    Mode.UNKNOWN: Health.UNKNOWN,
-    Mode.LIVE: Health.OK,
-    **dict.fromkeys(_POORLY_LINKED, Health.DEGRADED),
-    Mode.AUTONOMOUS: Health.DOWN,
-    Mode.DISCONNECTED: Health.DOWN,
+#: Maps a node's connectivity mode to the health of the edge to its relay or controller.
+UPLINK_HEALTH: dict[int, HealthState] = {
+    Mode.UNKNOWN: HealthState.UNKNOWN,
+    Mode.LIVE: HealthState.OK,
+    **dict.fromkeys(_DEGRADED_MODES, HealthState.DEGRADED),
+    Mode.AUTONOMOUS: HealthState.DOWN,
+    Mode.DISCONNECTED: HealthState.DOWN,
 }
 
-#: Types of edges that carry traffic. Only these have a health.
-WITH_HEALTH = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL, EdgeType.BYPASS)
+#: The edge types that carry traffic. Other types have no health status.
+TYPES_WITH_HEALTH = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL, EdgeType.BYPASS)
 
 
 @dataclass(frozen=True, slots=True)
 class EdgeEvaluator:
-    """Computes the health of edges for one answer."""
+    """Computes edge health for a single request."""
 
     facts: Facts
-    surroundings: Surroundings
+    surroundings: FleetTopology
     freshness: Freshness
-    #: The controllers whose sessions with this one are not in sync.
+    #: The connected peer controllers that are still catching up.
     catching_up: frozenset[str] = frozenset()
 
-    def condition_of(self, edge: Edge) -> Condition | None:
+    def condition_of(self, edge: Edge) -> HealthCondition | None:
         """Returns the condition of an edge, or None for a type without health."""
-        if edge.type not in WITH_HEALTH:
+        if edge.type not in TYPES_WITH_HEALTH:
             return None
         if edge.relationship:
             if end := self.surroundings.ambiguous_end(edge):
-                return Condition(Health.UNKNOWN, f"the id of {end} has an owner elsewhere")
-            return worst(self._end(edge, edge.start), self._end(edge, edge.end))
+                return HealthCondition(
+                    HealthState.UNKNOWN,
+                    f"{end} is ambiguous: its ID is in use outside the relationship's domain",
+                )
+            return worse_condition(self._end(edge, edge.start), self._end(edge, edge.end))
         if edge.start.startswith(f"{CONTROLLERS}/"):
             return self._session(parse_vertex_id(edge.start), parse_vertex_id(edge.end))
         return self._delivery(edge.start)
 
-    # The ends of declared edges.
+    # Endpoints of declared edges.
 
-    def _end(self, edge: Edge, vertex: str) -> Condition:
+    def _end(self, edge: Edge, vertex: str) -> HealthCondition:
         if not self.surroundings.exists(vertex):
-            is_from_above = not get_authority_table(self.facts).is_within(
+            is_inherited = not get_authority_table(self.facts).is_within(
                 declaring_domain(edge), self.freshness.own_domain
             )
-            if is_from_above and not subject_domains(
+            if is_inherited and not subject_domains(
                 self.facts, vertex
-            ):  # It may be a neighbour's.
-                return Condition(Health.UNKNOWN, f"{vertex} is not known here")
-            return Condition(Health.DOWN, f"{vertex} is deleted, or not known here")
+            ):  # The vertex may be in a sibling domain.
+                return HealthCondition(
+                    HealthState.UNKNOWN, f"{vertex} is unknown to this controller"
+                )
+            return HealthCondition(
+                HealthState.DOWN, f"{vertex} was deleted or is unknown to this controller"
+            )
         if not vertex.startswith(f"{NODES}/"):
-            return self._unreachable_condition(vertex, parse_vertex_id(vertex)) or FINE
+            return self._unreachable_condition(vertex, parse_vertex_id(vertex)) or HEALTHY
         domain = self.surroundings.domain_of(vertex)
         phase = LIFECYCLE.read(self.facts, domain, vertex)
         if phase is not None and phase.phase in _OUT_OF_SERVICE:
-            return Condition(Health.DOWN, f"{vertex} is {_OUT_OF_SERVICE[phase.phase]}")
+            return HealthCondition(HealthState.DOWN, f"{vertex} is {_OUT_OF_SERVICE[phase.phase]}")
         return self._unreachable_condition(vertex, domain) or self._node_condition(vertex, domain)
 
-    def _node_condition(self, vertex: str, domain: str) -> Condition:
-        """Returns the condition of a node by its link and its last report. If the node is cut off from its controller,
-        it may still serve others, so its health is unknown.
+    def _node_condition(self, vertex: str, domain: str) -> HealthCondition:
+        """Derives a node's condition from its connectivity and its last report.
+
+        An autonomous node has unknown health, because it may still serve traffic without its controller.
         """
         mode, since_ms = self._mode(vertex, domain)
         if mode is Mode.DISCONNECTED:
-            return Condition(Health.DOWN, f"{vertex} is DISCONNECTED")
+            return HealthCondition(HealthState.DOWN, f"{vertex} is DISCONNECTED")
         if mode in (Mode.AUTONOMOUS, Mode.UNKNOWN):
-            return Condition(Health.UNKNOWN, f"{vertex} is not heard of", since_ms)
+            return HealthCondition(HealthState.UNKNOWN, f"{vertex} is not reporting", since_ms)
         report = ACTUAL_STATE.read(self.facts, domain, vertex)
         health = report.runtime.health if report is not None else 0
         if health == node_pb2.RUNTIME_HEALTH_FAILED:
-            return Condition(Health.DOWN, f"{vertex} reports FAILED")
+            return HealthCondition(HealthState.DOWN, f"{vertex} reports FAILED")
         if health == node_pb2.RUNTIME_HEALTH_DEGRADED:
-            return Condition(Health.DEGRADED, f"{vertex} reports DEGRADED")
-        if mode in _POORLY_LINKED:
-            return Condition(Health.DEGRADED, f"{vertex} is {mode.name}")
-        return FINE
+            return HealthCondition(HealthState.DEGRADED, f"{vertex} reports DEGRADED")
+        if mode in _DEGRADED_MODES:
+            return HealthCondition(HealthState.DEGRADED, f"{vertex} is {mode.name}")
+        return HEALTHY
 
     # Derived edges.
 
-    def _delivery(self, node: str) -> Condition:
-        """Returns the condition of the edge from a node to the relay or controller through which it is reached."""
+    def _delivery(self, node: str) -> HealthCondition:
+        """Returns the condition of the edge from a node to its relay or controller."""
         domain = self.surroundings.domain_of(node)
-        cut_off = self._unreachable_condition(node, domain)
-        if cut_off is not None:
-            return cut_off
+        unreachable = self._unreachable_condition(node, domain)
+        if unreachable is not None:
+            return unreachable
         mode, since_ms = self._mode(node, domain)
         if mode is Mode.UNKNOWN:
-            return Condition(Health.UNKNOWN, f"{node} was never heard of", since_ms)
-        return FINE if mode is Mode.LIVE else Condition(DELIVERY[mode], f"{node} is {mode.name}")
+            return HealthCondition(HealthState.UNKNOWN, f"{node} has never connected", since_ms)
+        return (
+            HEALTHY
+            if mode is Mode.LIVE
+            else HealthCondition(UPLINK_HEALTH[mode], f"{node} is {mode.name}")
+        )
 
-    def _session(self, child: str, parent: str) -> Condition:
-        """Returns the condition of a session between controllers, as seen by the end that is nearer to here."""
-        me = committed_state(self.facts).controller
+    def _session(self, child: str, parent: str) -> HealthCondition:
+        """Returns the condition of a sync session, as reported by the endpoint closer to this controller."""
+        local_controller = committed_state(self.facts).controller
         domain = self.surroundings.domain_of(f"{CONTROLLERS}/{child}")
-        above = self.surroundings.domain_of(f"{CONTROLLERS}/{parent}")
-        below_here = get_authority_table(self.facts).is_within(above, self.freshness.own_domain)
-        near, far = (parent, child) if below_here else (child, parent)
-        if near != me:
+        parent_domain = self.surroundings.domain_of(f"{CONTROLLERS}/{parent}")
+        is_downstream = get_authority_table(self.facts).is_within(
+            parent_domain, self.freshness.own_domain
+        )
+        near, far = (parent, child) if is_downstream else (child, parent)
+        if near != local_controller:
             unreachable = self._unreachable_condition(
-                f"{CONTROLLERS}/{near}", above if below_here else domain
+                f"{CONTROLLERS}/{near}", parent_domain if is_downstream else domain
             )
             if unreachable is not None:
                 return unreachable
         since_ms = self.freshness.link_down_since_ms(Hop(near, far, domain))
         if since_ms is not None and self.freshness.link_schedule(Hop(near, far, domain)) is None:
-            return Condition(Health.DOWN, f"{near} has no session with {far}", since_ms)
-        if near == me and far in self.catching_up:
-            return Condition(Health.DEGRADED, f"the session with {far} is not level")
-        return FINE
+            return HealthCondition(HealthState.DOWN, f"{near} is disconnected from {far}", since_ms)
+        if near == local_controller and far in self.catching_up:
+            return HealthCondition(HealthState.DEGRADED, f"sync with {far} is lagging")
+        return HEALTHY
 
-    def _unreachable_condition(self, vertex: str, domain: str) -> Condition | None:
-        """Returns None if the domain's controller can be reached from here, otherwise the condition UNKNOWN."""
+    def _unreachable_condition(self, vertex: str, domain: str) -> HealthCondition | None:
+        """Returns an UNKNOWN condition if the domain's controller is unreachable, and None otherwise."""
         since_ms = self.freshness.unreachable_since_ms(domain)
         if since_ms is None:
             return None
-        why = (
-            "is between two syncs"
+        reason = (
+            "is waiting for its next scheduled sync"
             if self.freshness.schedules(domain)
-            else "cannot be reached from here"
+            else "is unreachable"
         )
-        return Condition(Health.UNKNOWN, f"the controller of {vertex} {why}", since_ms)
+        return HealthCondition(
+            HealthState.UNKNOWN, f"the controller of {vertex} {reason}", since_ms
+        )
 
     def _mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:
         link = LINK_STATE.read(self.facts, domain, vertex)
@@ -185,16 +201,16 @@ class EdgeEvaluator:
         return Mode(link.mode), since.ToMilliseconds() or None
 
 
-def worst(one: Condition, other: Condition) -> Condition:
-    """Returns the condition of an edge from those of its two ends. If both are unknown, the earlier time counts."""
-    if one.health is other.health is Health.UNKNOWN:
-        times = [c.since_ms for c in (one, other) if c.since_ms is not None]
-        return Condition(Health.UNKNOWN, one.reason, min(times, default=None))
-    return max(one, other, key=lambda condition: _RANK[condition.health])
+def worse_condition(first: HealthCondition, other: HealthCondition) -> HealthCondition:
+    """Returns the worse of two conditions. If both are unknown, the earlier `since_ms` is used."""
+    if first.health is other.health is HealthState.UNKNOWN:
+        times = [c.since_ms for c in (first, other) if c.since_ms is not None]
+        return HealthCondition(HealthState.UNKNOWN, first.reason, min(times, default=None))
+    return max(first, other, key=lambda condition: _RANK[condition.health])
 
 
-def fill_health(message: graph_pb2.EdgeHealth, condition: Condition) -> None:
-    """Fills the message with the condition of an edge."""
+def fill_health(message: graph_pb2.EdgeHealth, condition: HealthCondition) -> None:
+    """Copies a condition into an `EdgeHealth` message."""
     message.state = graph_pb2.EdgeHealthState.Name(condition.health)  # type: ignore[assignment]
     message.reason = condition.reason
     if condition.since_ms is not None:

@@ -1,4 +1,4 @@
-"""Answers questions about the fleet graph: what is around a vertex, what depends on it, and paths between two."""
+"""Implements the fleet graph's neighborhood, impact and path queries."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 
 from controller.auth.authorizer import DomainVisibility
 from controller.features.graph.health import EdgeEvaluator, fill_health
-from controller.features.graph.surroundings import Surroundings
+from controller.features.graph.surroundings import FleetTopology
 from controller.features.graph.traversal import (
     MAX_VERTICES,
-    Affected,
+    AffectedVertex,
     Neighborhood,
-    affected_by,
-    neighborhood_of,
+    find_affected,
+    find_neighborhood,
     paths_between,
 )
 from controller.fleet.connectivity.spectrum import Mode
@@ -42,7 +42,7 @@ from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE
 from federation.events.identifiers import is_valid_id
 from souverix.v1 import graph_pb2
 
-#: Maximum depth of a search, in edges. More than the depth of any tree of domains.
+#: Maximum search depth in edges. Exceeds the depth of any domain tree.
 MAX_DEPTH = 32
 DEFAULT_DEPTH = 2
 DEFAULT_PATH_DEPTH = 8
@@ -51,21 +51,23 @@ MAX_PATHS = 16
 DEFAULT_PATHS = 3
 
 #: Edge types whose loss can affect a vertex, and the edge types that paths use by default.
-LOSABLE = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL)
-FLOWING = (*LOSABLE, EdgeType.BYPASS)
+DEPENDENCY_TYPES = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL)
+DEFAULT_PATH_TYPES = (*DEPENDENCY_TYPES, EdgeType.BYPASS)
 
 
 class GraphSnapshot(NamedTuple):
-    """What a watch sees at one time."""
+    """The state of a watched subgraph at one point in time."""
 
     vertices: dict[str, graph_pb2.Vertex]
     edges: dict[Edge, graph_pb2.Edge]
     bookmark: graph_pb2.GraphBookmark
 
 
-class GraphReads:
-    """Answers one request from the facts of the present or of a past time. `catching_up` holds the controllers whose
-    sessions here are not in sync. With `nodes`, the surroundings of a vertex have no other nodes.
+class GraphReader:
+    """Serves a single graph request from current or historical state.
+
+    `catching_up` contains the peer controllers whose sync is lagging. If `nodes` is set, neighborhoods include only the
+    selected nodes.
     """
 
     def __init__(
@@ -73,20 +75,20 @@ class GraphReads:
         facts: Facts,
         declared: DeclaredEdges,
         freshness: Freshness,
-        sees: DomainVisibility,
+        can_view: DomainVisibility,
         catching_up: frozenset[str] = frozenset(),
         nodes: NodeSelection | None = None,
     ) -> None:
         self._nodes = nodes
         self._facts = facts
         self._freshness = freshness
-        self.surroundings = Surroundings(facts, declared, sees)
+        self.surroundings = FleetTopology(facts, declared, can_view)
         self.evaluator = EdgeEvaluator(facts, self.surroundings, freshness, catching_up)
 
     def surroundings_of(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
         page = parse_page(request)
-        first = _first_of(page)
+        first = _page_offset(page)
         neighborhood, truncated = self._neighborhood(request)
         reply = graph_pb2.GetGraphResponse(truncated=truncated)
         budget = PageBudget()
@@ -110,7 +112,7 @@ class GraphReads:
         return reply
 
     def snapshot(self, request: Any, max_vertices: int, max_edges: int) -> GraphSnapshot:
-        """Returns the nearest part of the result of `GraphService.GetGraph`, for a watch."""
+        """Returns the subgraph for a watch, truncated to the vertices and edges closest to the root."""
         neighborhood, truncated = self._neighborhood(request, max_vertices)
         edges = [edge for layer in neighborhood.edges for edge in layer]
         snapshot = GraphSnapshot(
@@ -128,62 +130,62 @@ class GraphReads:
         return snapshot
 
     def _neighborhood(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Neighborhood, bool]:
-        """Returns what is around the requested root, and whether there is more."""
+        """Returns the neighborhood of the requested root, and whether it was truncated."""
         root = request.root or make_vertex_name(DOMAINS, self._freshness.own_domain)
         self._require(root, "root")
-        depth = _bounded(request.depth, DEFAULT_DEPTH, MAX_DEPTH, "depth")
-        types = _types(request.edge_types, tuple(EdgeType))
-        kinds = _kinds(request.vertex_kinds)
-        direction = _direction(request.direction)
-        surroundings = self.surroundings
+        depth = _parse_limit(request.depth, DEFAULT_DEPTH, MAX_DEPTH, "depth")
+        types = _parse_edge_types(request.edge_types, tuple(EdgeType))
+        kinds = _parse_vertex_kinds(request.vertex_kinds)
+        direction = _parse_direction(request.direction)
+        topology = self.surroundings
 
-        def shows(vertex: str) -> bool:
+        def is_included(vertex: str) -> bool:
             if self._nodes and vertex.startswith(f"{NODES}/") and not self._nodes.has(vertex):
                 return False
-            return len(kinds) == len(VertexKind) or surroundings.kind_of(vertex) in kinds
+            return len(kinds) == len(VertexKind) or topology.kind_of(vertex) in kinds
 
-        neighborhood = neighborhood_of(
-            root, lambda v: surroundings.edges(v, types, direction), depth, shows, limit
+        neighborhood = find_neighborhood(
+            root, lambda v: topology.edges(v, types, direction), depth, is_included, limit
         )
-        return neighborhood, neighborhood.truncated or surroundings.truncated
+        return neighborhood, neighborhood.truncated or topology.truncated
 
     def impact(self, request: Any) -> graph_pb2.GetImpactResponse:
         """Implements `GraphService.GetImpact`."""
         page = parse_page(request)
-        first = _first_of(page)
+        first = _page_offset(page)
         self._require(request.vertex, "vertex")
-        depth = _bounded(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
-        types = _types(request.edge_types, LOSABLE, LOSABLE)
+        depth = _parse_limit(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
+        types = _parse_edge_types(request.edge_types, DEPENDENCY_TYPES, DEPENDENCY_TYPES)
         failing = self.surroundings.within(request.vertex)
-        impacts: list[tuple[EdgeType, Affected]] = []
+        impacts: list[tuple[EdgeType, AffectedVertex]] = []
         truncated = False
         for type_ in types:
-            affected, is_cut_off = self._affected(
-                failing, type_, depth, MAX_VERTICES - len(impacts)
-            )
-            truncated = truncated or is_cut_off
-            impacts += [(type_, each) for each in affected]
-        touched = {each.vertex for _, each in impacts} | failing
+            affected, hit_limit = self._affected(failing, type_, depth, MAX_VERTICES - len(impacts))
+            truncated = truncated or hit_limit
+            impacts += [(type_, dependent) for dependent in affected]
+        impacted = {dependent.vertex for _, dependent in impacts} | failing
         end = first + page.size
         reply = graph_pb2.GetImpactResponse(truncated=truncated or self.surroundings.truncated)
-        on_page = impacts[first:end]
-        for type_, each in on_page:
+        page_impacts = impacts[first:end]
+        for type_, dependent in page_impacts:
             reply.impacts.add(
-                vertex=each.vertex,
+                vertex=dependent.vertex,
                 edge_type=graph_pb2.EdgeType.Name(type_),
-                distance=each.distance,
-                via=each.via,
-                lost=each.lost,
-                remaining=each.remaining,
+                distance=dependent.distance,
+                via=dependent.via,
+                lost=dependent.lost,
+                remaining=dependent.remaining,
                 bypasses=sum(
                     1
-                    for edge in self.surroundings.out_of(each.vertex, (EdgeType.BYPASS,))
-                    if edge.end not in touched
+                    for edge in self.surroundings.out_of(dependent.vertex, (EdgeType.BYPASS,))
+                    if edge.end not in impacted
                 ),
             )
         if end < len(impacts):
             reply.next_page_token = page.token(str(end))
-        self._fill_as_of(reply, [request.vertex, *(each.vertex for _, each in on_page)])
+        self._fill_as_of(
+            reply, [request.vertex, *(dependent.vertex for _, dependent in page_impacts)]
+        )
         return reply
 
     def paths(self, request: Any) -> graph_pb2.FindPathsResponse:
@@ -191,10 +193,10 @@ class GraphReads:
         start, end = getattr(request, "from"), request.to
         self._require(start, "from")
         self._require(end, "to")
-        depth = _bounded(request.depth, DEFAULT_PATH_DEPTH, MAX_DEPTH, "depth")
-        limit = _bounded(request.max_paths, DEFAULT_PATHS, MAX_PATHS, "max_paths")
-        types = _types(request.edge_types, FLOWING)
-        direction = _direction(request.direction)
+        depth = _parse_limit(request.depth, DEFAULT_PATH_DEPTH, MAX_DEPTH, "depth")
+        limit = _parse_limit(request.max_paths, DEFAULT_PATHS, MAX_PATHS, "max_paths")
+        types = _parse_edge_types(request.edge_types, DEFAULT_PATH_TYPES)
+        direction = _parse_direction(request.direction)
         found_paths, hit_limit = paths_between(
             start, end, lambda v: self.surroundings.edges(v, types, direction), depth, limit
         )
@@ -207,13 +209,13 @@ class GraphReads:
 
     def _affected(
         self, failing: set[str], type_: EdgeType, depth: int, limit: int
-    ) -> tuple[list[Affected], bool]:
-        surroundings = self.surroundings
-        return affected_by(
+    ) -> tuple[list[AffectedVertex], bool]:
+        topology = self.surroundings
+        return find_affected(
             failing,
-            lambda v: surroundings.into(v, (type_,)),
-            lambda v: surroundings.out_of(v, (type_,)),
-            passes_on,
+            lambda v: topology.into(v, (type_,)),
+            lambda v: topology.out_of(v, (type_,)),
+            propagates_failure,
             depth,
             limit,
         )
@@ -223,22 +225,23 @@ class GraphReads:
         if collection not in COLLECTIONS or not is_valid_id(vertex_id):
             raise InvalidField(
                 field,
-                f"{vertex[:160]!r} names no vertex; write one of "
-                + ", ".join(f'"{each}/{{id}}"' for each in COLLECTIONS),
+                f"{vertex[:160]!r} is not a valid vertex name; expected one of "
+                + ", ".join(f'"{prefix}/{{id}}"' for prefix in COLLECTIONS),
             )
         if not self.surroundings.exists(vertex):
             raise NotFound(
-                f"{vertex} is deleted, or not known here; ask the controller of a domain above",
+                f"{vertex} was deleted or is unknown to this controller; if it is in another domain, "
+                "query an upstream controller",
                 subject=vertex,
             )
 
     def fill_vertex(self, message: graph_pb2.Vertex, vertex: str) -> None:
-        """Fills the message with a vertex and its state."""
-        surroundings = self.surroundings
+        """Populates `message` with a vertex's name, kind and state."""
+        topology = self.surroundings
         message.name = vertex
-        message.kind = graph_pb2.VertexKind.Name(surroundings.kind_of(vertex))  # type: ignore[assignment]
-        message.missing = not surroundings.exists(vertex)
-        message.domain = surroundings.domain_of(vertex)
+        message.kind = graph_pb2.VertexKind.Name(topology.kind_of(vertex))  # type: ignore[assignment]
+        message.missing = not topology.exists(vertex)
+        message.domain = topology.domain_of(vertex)
         collection = vertex.partition("/")[0]
         if message.missing:
             return
@@ -251,8 +254,8 @@ class GraphReads:
             if spec is not None:
                 message.display_name = spec.display_name
                 message.domain_kind = spec.kind
-        lives_in = parse_vertex_id(vertex) if collection == DOMAINS else message.domain
-        since_ms = self._freshness.unreachable_since_ms(lives_in)
+        domain = parse_vertex_id(vertex) if collection == DOMAINS else message.domain
+        since_ms = self._freshness.unreachable_since_ms(domain)
         if since_ms is not None:
             message.unreachable_since_time.CopyFrom(timestamp(since_ms))
 
@@ -281,58 +284,60 @@ class GraphReads:
             fill_health(message.health, condition)
 
     def _fill_as_of(self, reply: Any, vertices: Iterable[str]) -> None:
-        surroundings = self.surroundings
+        topology = self.surroundings
         domains = {
-            parse_vertex_id(v) if v.startswith(f"{DOMAINS}/") else surroundings.domain_of(v)
-            for v in vertices
+            parse_vertex_id(vertex)
+            if vertex.startswith(f"{DOMAINS}/")
+            else topology.domain_of(vertex)
+            for vertex in vertices
         }
         oldest = self._freshness.oldest(domain for domain in domains if domain)
         if oldest is not None:
             reply.as_of_time.CopyFrom(oldest)
 
 
-def passes_on(vertex: str) -> bool:
-    """Tells whether a loss spreads through a vertex. A controller keeps working alone, for all that it controls."""
+def propagates_failure(vertex: str) -> bool:
+    """Returns whether failures propagate through a vertex. Controllers stop them, because they run autonomously."""
     return not vertex.startswith(f"{CONTROLLERS}/")
 
 
-def _first_of(page: Page) -> int:
-    """Returns the index of the page's first item. Each page computes the whole answer. Raises `InvalidWrite`."""
+def _page_offset(page: Page) -> int:
+    """Returns the page's offset into the full result, which is recomputed for every page. Raises `InvalidWrite`."""
     if page.after and not (page.after.isdecimal() and page.after.isascii()):
         raise invalid_token_error()
-    return min(int(page.after or 0), len(LOSABLE) * MAX_VERTICES)
+    return min(int(page.after or 0), len(DEPENDENCY_TYPES) * MAX_VERTICES)
 
 
-def _bounded(value: int, default: int, limit: int, field: str) -> int:
+def _parse_limit(value: int, default: int, limit: int, field: str) -> int:
     if value > limit:
-        raise InvalidField(field, f"is {value}; at most {limit} is allowed")
+        raise InvalidField(field, f"must be at most {limit}, got {value}")
     return value or default
 
 
-def _types(
+def _parse_edge_types(
     numbers: Sequence[int],
     default: tuple[EdgeType, ...],
     allowed: Sequence[EdgeType] = tuple(EdgeType),
 ) -> tuple[EdgeType, ...]:
     for number in numbers:
         if number not in set(allowed):
-            names = ", ".join(f"EDGE_TYPE_{each.name}" for each in allowed)
+            names = ", ".join(f"EDGE_TYPE_{edge_type.name}" for edge_type in allowed)
             raise InvalidField(
-                "edge_types", f"holds {number}, which cannot be asked for here; {names} can"
+                "edge_types", f"contains unsupported value {number}; expected one of {names}"
             )
     return tuple(sorted({EdgeType(number) for number in numbers})) or default
 
 
-def _kinds(numbers: Sequence[int]) -> frozenset[VertexKind]:
+def _parse_vertex_kinds(numbers: Sequence[int]) -> frozenset[VertexKind]:
     for number in numbers:
         if number not in set(VertexKind):
-            raise InvalidField("vertex_kinds", f"holds {number}, which is no kind of this graph")
+            raise InvalidField("vertex_kinds", f"contains unsupported value {number}")
     return frozenset(VertexKind(number) for number in numbers) or frozenset(VertexKind)
 
 
-def _direction(number: int) -> Direction:
+def _parse_direction(number: int) -> Direction:
     if not number:
         return Direction.BOTH
     if number not in set(Direction):
-        raise InvalidField("direction", f"{number} is none")
+        raise InvalidField("direction", f"has unsupported value {number}")
     return Direction(number)

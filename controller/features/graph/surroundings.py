@@ -1,7 +1,7 @@
-"""Finds the edges of any vertex in the fleet: declared edges, and edges derived from the state.
+"""Looks up the declared and derived edges of any vertex in the fleet.
 
-Containment is derived from authority records and placements, control from link states and the domain tree, trust from
-key grants. Derived edges are computed for one answer and not stored.
+Containment edges are derived from authority records and placements, control edges from link states and the domain tree,
+and trust edges from key grants. Derived edges are computed per request and never stored.
 """
 
 from __future__ import annotations
@@ -36,18 +36,20 @@ _KINDS = {
     TRUST_DOMAINS: VertexKind.TRUST_DOMAIN,
 }
 
-#: Most nodes of one domain that one answer includes, in the order of their ids.
+#: Maximum number of nodes per domain in a response. Nodes are included in ID order.
 MAX_NODES_READ = MAX_VERTICES
 
 
-class Surroundings:
-    """All edges in the facts of the present or of a past time, for one answer.
+class FleetTopology:
+    """A per-request view of the fleet graph, based on current or historical state.
 
-    Nodes and declared edges of domains that the reader does not see count as not known here.
+    Nodes and declared edges in domains that the caller may not view are treated as nonexistent.
     """
 
-    def __init__(self, facts: Facts, declared: DeclaredEdges, sees: Callable[[str], bool]) -> None:
-        self._sees = cache(sees)
+    def __init__(
+        self, facts: Facts, declared: DeclaredEdges, can_view: Callable[[str], bool]
+    ) -> None:
+        self._sees = cache(can_view)
         self._facts = facts
         self._authority = get_authority_table(facts)
         self.declared = declared
@@ -59,15 +61,15 @@ class Surroundings:
                 self._children.setdefault(record.parent, []).append(domain)
             if record.controller:
                 self._served.setdefault(record.controller, []).append(domain)
-        #: Cache of nodes: a search needs each of them several times.
+        #: Caches node lookups, because a search visits each node several times.
         self._nodes: dict[str, NodeAt | None] = {}
-        #: True if a domain has more nodes than one answer includes.
+        #: Whether a domain had more than `MAX_NODES_READ` nodes.
         self.truncated = False
 
     # Vertices.
 
     def node(self, vertex: str) -> NodeAt | None:
-        """Returns the node of this name, or None if it is deleted or not known here."""
+        """Returns the node for a vertex name, or None if it is deleted, unknown or hidden from the caller."""
         if vertex not in self._nodes:
             node_at = find_node(self._facts, vertex)
             self._nodes[vertex] = (
@@ -76,7 +78,7 @@ class Surroundings:
         return self._nodes[vertex]
 
     def exists(self, vertex: str) -> bool:
-        """Tells whether a vertex exists, as far as known here."""
+        """Returns whether a vertex exists in this controller's state."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             return self.node(vertex) is not None
@@ -95,7 +97,7 @@ class Surroundings:
         return VertexKind.RELAY if kind is VertexKind.NODE and self._is_relay(vertex) else kind
 
     def domain_of(self, vertex: str) -> str:
-        """Returns the domain of a vertex; for a domain, its parent. Empty if there is none or it is not known."""
+        """Returns the domain that contains a vertex (for a domain, its parent), or an empty string if unknown."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             node_at = self.node(vertex)
@@ -107,7 +109,7 @@ class Surroundings:
         return record.parent if record is not None and collection == DOMAINS else vertex_id
 
     def serving_controller_of(self, domain: str) -> tuple[str, str]:
-        """Returns the nearest domain upwards that has its own controller, and that; both empty if unknown."""
+        """Returns (controller's domain, controller ID) for the controller that serves `domain`, or empty strings."""
         records = self._authority.records
         current = domain
         for _ in range(len(records)):
@@ -137,9 +139,9 @@ class Surroundings:
         if EdgeType.CONTAINS in types and collection == DOMAINS:
             yield from self._contents(vertex, vertex_id)
         if EdgeType.CONTROL in types:
-            above = self._controlled_by(vertex, collection, vertex_id)
-            if above:
-                yield Edge(vertex, above, EdgeType.CONTROL)
+            upstream = self._controlled_by(vertex, collection, vertex_id)
+            if upstream:
+                yield Edge(vertex, upstream, EdgeType.CONTROL)
         if EdgeType.TRUST in types:
             trust_domain = self._trusting(collection, vertex_id)
             if trust_domain:
@@ -150,18 +152,18 @@ class Surroundings:
         yield from self.visible(self.declared.into(vertex), types)
         collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection != TRUST_DOMAINS:
-            holders = self._served.get(vertex_id, ()) if collection == CONTROLLERS else ()
-            for holder in sorted(holders) or [self.domain_of(vertex)]:
-                if holder:
-                    yield Edge(make_vertex_name(DOMAINS, holder), vertex, EdgeType.CONTAINS)
+            domains = self._served.get(vertex_id, ()) if collection == CONTROLLERS else ()
+            for domain in sorted(domains) or [self.domain_of(vertex)]:
+                if domain:
+                    yield Edge(make_vertex_name(DOMAINS, domain), vertex, EdgeType.CONTAINS)
         if EdgeType.CONTROL in types:
-            for below in self._controls(vertex, collection, vertex_id):
-                yield Edge(below, vertex, EdgeType.CONTROL)
+            for downstream in self._controls(vertex, collection, vertex_id):
+                yield Edge(downstream, vertex, EdgeType.CONTROL)
         if EdgeType.TRUST in types and collection == TRUST_DOMAINS:
             yield from self._trusted_by(vertex, vertex_id)
 
     def visible(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
-        """Yields those of some declared edges that have one of the types, and that the reader may see."""
+        """Filters declared edges by type, and drops edges that are ambiguous or hidden from the caller."""
         return (
             edge
             for edge in edges
@@ -171,14 +173,17 @@ class Surroundings:
         )
 
     def ambiguous_end(self, edge: Edge) -> str:
-        """Returns an end of a declared edge whose id means something else here, or an empty string.
+        """Returns an endpoint whose ID resolves to an unrelated resource on this controller, or an empty string.
 
-        Both ends were within the edge's domain when it was declared. What has never been there only has the same id.
+        Both endpoints were inside the edge's domain when the edge was declared. A resource that has never been in that
+        domain is therefore a different resource with the same ID.
         """
-        holder = declaring_domain(edge)
+        edge_domain = declaring_domain(edge)
         for end in (edge.start, edge.end):
             domains = subject_domains(self._facts, end)
-            if domains and not any(self._authority.is_within(each, holder) for each in domains):
+            if domains and not any(
+                self._authority.is_within(domain, edge_domain) for domain in domains
+            ):
                 return end
         return ""
 
@@ -192,7 +197,7 @@ class Surroundings:
             yield Edge(vertex, node_at.subject, EdgeType.CONTAINS)
 
     def nodes_in(self, domain: str) -> Iterator[NodeAt]:
-        """Yields the nodes that live in a domain, sorted by id, up to `MAX_NODES_READ`."""
+        """Yields up to `MAX_NODES_READ` of a domain's nodes, sorted by ID."""
         if not self._sees(domain):
             return
         subjects = nsmallest(
@@ -210,13 +215,13 @@ class Surroundings:
         return sorted(d for d in self._children.get(domain, ()) if is_known_domain(self._facts, d))
 
     def relay_of(self, node_at: NodeAt) -> str:
-        """Returns the id of the relay through which a node was last connected; empty if none was used."""
+        """Returns the ID of the relay through which a node last connected, or an empty string if there was none."""
         link = LINK_STATE.read(self._facts, node_at.home.domain, node_at.subject)
         relay: str = link.relay if link is not None else ""
         return relay
 
     def _controlled_by(self, vertex: str, collection: str, vertex_id: str) -> str:
-        """Returns what delivers to a node (relay or controller), or is above a controller; empty if nothing is."""
+        """Returns a node's relay or controller, or a controller's parent. Returns an empty string if there is none."""
         if collection == NODES:
             node_at = self.node(vertex)
             if node_at is None:
@@ -228,8 +233,8 @@ class Surroundings:
             return make_vertex_name(CONTROLLERS, controller) if controller else ""
         if collection == CONTROLLERS and vertex_id in self._served:
             record = self._authority.records[min(self._served[vertex_id])]
-            above = self.serving_controller_of(record.parent)[1] if record.parent else ""
-            return make_vertex_name(CONTROLLERS, above) if above and above != vertex_id else ""
+            parent = self.serving_controller_of(record.parent)[1] if record.parent else ""
+            return make_vertex_name(CONTROLLERS, parent) if parent and parent != vertex_id else ""
         return ""
 
     def _controls(self, vertex: str, collection: str, vertex_id: str) -> Iterator[str]:
@@ -241,29 +246,29 @@ class Surroundings:
             node_at = self.node(vertex)
             if node_at is not None:
                 serving = self.serving_controller_of(node_at.home.domain)[0]
-                for each in self._nodes_served_by(serving):
-                    if self.relay_of(each) == vertex_id:
-                        yield each.subject
+                for candidate in self._nodes_served_by(serving):
+                    if self.relay_of(candidate) == vertex_id:
+                        yield candidate.subject
 
     def _controlled_within(self, domain: str, controller: str) -> Iterator[str]:
-        """Yields the nearest controllers below a domain, then the nodes to which `controller` delivers directly."""
+        """Yields the child controllers of `controller`, followed by its nodes that do not use a relay."""
         for child in self._controllers_below(domain):
-            below = self._authority.records[child].controller
-            if below != controller:
-                yield make_vertex_name(CONTROLLERS, below)
+            child_controller = self._authority.records[child].controller
+            if child_controller != controller:
+                yield make_vertex_name(CONTROLLERS, child_controller)
         for node_at in self._nodes_served_by(domain):
             if not self.relay_of(node_at):
                 yield node_at.subject
 
     def _nodes_served_by(self, domain: str) -> Iterator[NodeAt]:
-        """Yields the nodes of a domain, and of the domains below it that have no controller of their own."""
+        """Yields the nodes of a domain and of all descendant domains that share its controller."""
         yield from self.nodes_in(domain)
         for child in self._domains_below(domain):
             if not self._authority.records[child].controller:
                 yield from self._nodes_served_by(child)
 
     def _controllers_below(self, domain: str) -> Iterator[str]:
-        """Yields the nearest domains below this one that have their own controller."""
+        """Yields the closest descendant domains that have their own controller."""
         for child in self._domains_below(domain):
             if self._authority.records[child].controller:
                 yield child
@@ -271,7 +276,7 @@ class Surroundings:
                 yield from self._controllers_below(child)
 
     def _trusting(self, collection: str, vertex_id: str) -> str:
-        """Returns the trust domain to which a domain belongs; for a trust domain, the one that granted its key."""
+        """Returns a domain's trust domain or, for a trust domain, the trust domain that granted its key."""
         if collection == DOMAINS:
             return self.serving_controller_of(vertex_id)[0]
         if collection == TRUST_DOMAINS:
@@ -304,8 +309,10 @@ class Surroundings:
     # Vertices that fail together.
 
     def within(self, vertex: str) -> set[str]:
-        """Returns the vertices that fail together with this one, including itself. For a domain, these are all domains
-        of its subtree, their controllers, and those of their nodes at which declared edges end.
+        """Returns the vertices that fail together with `vertex`, including `vertex` itself.
+
+        For a domain, these are the domains and controllers in its subtree, and any of their nodes that a declared edge
+        points to.
         """
         if vertex.partition("/")[0] != DOMAINS:
             return {vertex}

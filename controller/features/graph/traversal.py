@@ -1,6 +1,10 @@
-"""Searches a graph: what is around a vertex, the paths between two vertices, and what is affected when vertices fail.
+"""Breadth-first graph searches: neighborhoods, paths and failure impact.
 
-Results are sorted by distance, then by name. So all controllers return the same result.
+Results are sorted by distance and then by name, so that all controllers return the same result.
+
+In an impact search, a vertex is affected if it depends on a failing vertex directly or transitively. It is lost only if
+all of its outgoing edges lead to failing or lost vertices. For example, given the edges a -> x, b -> a and b -> y, a
+failure of x affects both a and b. Vertex a is lost, while b has one remaining edge.
 """
 
 from __future__ import annotations
@@ -11,16 +15,19 @@ from dataclasses import dataclass, field
 
 from controller.fleet.vertices import Edge
 
-#: Most vertices in one result. This is more than anyone can display, and few enough to compose within a second.
+#: Maximum number of vertices in a result: more than a UI can display, but few enough to compute within a second.
 MAX_VERTICES = 10_000
 
 #: Returns the edges of a vertex: outgoing, incoming or both, as the query requires.
-EdgesOf = Callable[[str], Iterable[Edge]]
+EdgeLookup = Callable[[str], Iterable[Edge]]
 
 
 @dataclass(slots=True)
 class Neighborhood:
-    """The result of a search. `edges[i]`: those between `vertices[i]` and earlier ones; `indexes`: their indices."""
+    """The subgraph around a root vertex.
+
+    `edges[i]` contains the edges between `vertices[i]` and earlier vertices. `indexes` maps each vertex to its index.
+    """
 
     vertices: list[str]
     distances: list[int]
@@ -29,15 +36,21 @@ class Neighborhood:
     indexes: dict[str, int] = field(default_factory=dict)
 
 
-def neighborhood_of(
+def find_neighborhood(
     root: str,
-    edges_of: EdgesOf,
+    get_edges: EdgeLookup,
     depth: int,
-    shows: Callable[[str], bool] = lambda vertex: True,
+    is_included: Callable[[str], bool] = lambda vertex: True,
     limit: int = MAX_VERTICES,
 ) -> Neighborhood:
-    """Returns everything within `depth` edges of the root. Vertices for which `shows` is False are left out, with
-    everything that is reached only through them. Each edge is returned once, also in a cycle.
+    """Returns the subgraph around a vertex. Each edge appears once, even if the graph has cycles.
+
+    Args:
+        root: The vertex to start from.
+        get_edges: Returns the edges to follow from a vertex.
+        depth: The maximum distance from the root, in edges.
+        is_included: Filters vertices. The search does not continue through excluded vertices.
+        limit: The maximum number of vertices.
     """
     neighborhood = Neighborhood([root], [0], [[]], indexes={root: 0})
     emitted: set[Edge] = set()
@@ -46,12 +59,12 @@ def neighborhood_of(
         next_layer: dict[str, None] = {}
         layer_edges: list[Edge] = []
         for vertex in layer:
-            for edge in edges_of(vertex):
+            for edge in get_edges(vertex):
                 if edge in emitted:
                     continue
                 other = edge.other(vertex)
                 if other not in neighborhood.indexes and other not in next_layer:
-                    if not shows(other):
+                    if not is_included(other):
                         continue
                     if len(neighborhood.vertices) + len(next_layer) >= limit:
                         neighborhood.truncated = True
@@ -73,15 +86,16 @@ def neighborhood_of(
     return neighborhood
 
 
-#: Most edges that one search follows. This takes about 0.1 s.
+#: Maximum number of edges that a path search follows, which takes about 0.1 s.
 MAX_STEPS = 20_000
 
 
 def paths_between(
-    start: str, end: str, edges_of: EdgesOf, depth: int, limit: int, max_steps: int = MAX_STEPS
+    start: str, end: str, get_edges: EdgeLookup, depth: int, limit: int, max_steps: int = MAX_STEPS
 ) -> tuple[list[tuple[Edge, ...]], bool]:
-    """Returns at most `limit` paths of at most `depth` edges, and whether the search was stopped at `max_steps`. No
-    path visits a vertex twice. The shortest paths come first; paths of equal length are in the order of their edges.
+    """Returns up to `limit` cycle-free paths of at most `depth` edges, and whether the search hit `max_steps`.
+
+    Shorter paths come first. Paths of equal length are in the order in which `get_edges` returns their edges.
     """
     paths: list[tuple[Edge, ...]] = []
     queue: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque(
@@ -92,49 +106,53 @@ def paths_between(
         vertex, path, visited = queue.popleft()
         if len(path) >= depth:
             continue
-        for edge in edges_of(vertex):
+        for edge in get_edges(vertex):
             steps += 1
             if steps > max_steps:
                 return paths, True
             other = edge.other(vertex)
             if other in visited:
                 continue
-            longer = (*path, edge)
+            extended_path = (*path, edge)
             if other == end:
-                paths.append(longer)
+                paths.append(extended_path)
                 if len(paths) >= limit:
                     return paths, False
             else:
-                queue.append((other, longer, visited | {other}))
+                queue.append((other, extended_path, visited | {other}))
     return paths, False
 
 
 @dataclass(frozen=True, slots=True)
-class Affected:
+class AffectedVertex:
     """One vertex that depends on a failing vertex."""
 
     vertex: str
     distance: int
-    #: The next vertex on the shortest path; the first by name if there are several.
+    #: The next hop on the shortest path to the failure. Ties are broken by name.
     via: str
     lost: bool
-    #: Number of edges of this type that still work.
+    #: The number of outgoing edges of this type that still work.
     remaining: int
 
 
-def affected_by(
+def find_affected(
     failing: Collection[str],
-    into: Callable[[str], Iterable[Edge]],
-    out_of: Callable[[str], Iterable[Edge]],
-    passes_on: Callable[[str], bool],
+    incoming: Callable[[str], Iterable[Edge]],
+    outgoing: Callable[[str], Iterable[Edge]],
+    propagates: Callable[[str], bool],
     depth: int,
     limit: int = MAX_VERTICES,
-) -> tuple[list[Affected], bool]:
-    """Returns the vertices that are affected when `failing` fail, sorted by distance, then by name, and whether `limit`
-    cut off the result.
+) -> tuple[list[AffectedVertex], bool]:
+    """Returns the vertices affected by a failure, sorted by distance and name, and whether the list is truncated.
 
-    `into` and `out_of` return edges of one type only. If `passes_on` is False for a vertex, the vertex itself is
-    affected, but not the vertices that depend on it.
+    Args:
+        failing: The vertices that fail.
+        incoming: Returns a vertex's incoming edges of a single type.
+        outgoing: Returns a vertex's outgoing edges of the same type.
+        propagates: Returns whether an affected vertex in turn affects its dependents.
+        depth: The maximum distance from a failing vertex, in edges.
+        limit: The maximum number of affected vertices.
     """
     distance = dict.fromkeys(failing, 0)
     via: dict[str, str] = {}
@@ -144,9 +162,9 @@ def affected_by(
     for step in range(1, depth + 1):
         next_layer: dict[str, str] = {}
         for vertex in layer:
-            if vertex not in failing and not passes_on(vertex):
+            if vertex not in failing and not propagates(vertex):
                 continue
-            for edge in into(vertex):
+            for edge in incoming(vertex):
                 start = edge.start
                 if start in distance:
                     continue
@@ -163,22 +181,24 @@ def affected_by(
         order.extend(layer)
         if not layer:
             break
-    remaining = _remaining(failing, order, out_of, passes_on)
-    affected = [Affected(v, distance[v], via[v], remaining[v] == 0, remaining[v]) for v in order]
+    remaining = _count_working_edges(failing, order, outgoing, propagates)
+    affected = [
+        AffectedVertex(v, distance[v], via[v], remaining[v] == 0, remaining[v]) for v in order
+    ]
     return affected, truncated
 
 
-def _remaining(
+def _count_working_edges(
     failing: Collection[str],
     order: list[str],
-    out_of: Callable[[str], Iterable[Edge]],
-    passes_on: Callable[[str], bool],
+    outgoing: Callable[[str], Iterable[Edge]],
+    propagates: Callable[[str], bool],
 ) -> dict[str, int]:
-    """Returns the number of edges that still work for each affected vertex, after all losses have spread."""
+    """Returns each affected vertex's number of working edges after all failures have propagated."""
     remaining: dict[str, int] = {}
     dependents: dict[str, list[str]] = {}
     for vertex in order:
-        ends = [edge.end for edge in out_of(vertex)]
+        ends = [edge.end for edge in outgoing(vertex)]
         remaining[vertex] = len(ends)
         for end in ends:
             dependents.setdefault(end, []).append(vertex)
@@ -186,6 +206,6 @@ def _remaining(
     for vertex in lost:
         for start in dependents.get(vertex, ()):
             remaining[start] -= 1
-            if remaining[start] == 0 and start not in failing and passes_on(start):
+            if remaining[start] == 0 and start not in failing and propagates(start):
                 lost.append(start)
     return remaining

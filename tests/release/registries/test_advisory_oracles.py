@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import pytest
 
-from controller.features.advisories.osv.evaluation import Status, evaluate
+from controller.features.advisories.osv.evaluation import MatchStatus, evaluate
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import Component, read_sbom
@@ -80,10 +80,10 @@ def test_debian_agrees_with_dpkg() -> None:
         entry = affected("Debian:12", "oak", " ".join(events))
         advisory = read_advisory(record("x_1", affected("Debian:13", "oak", "introduced=0"), entry))
         for version in versions:
-            expected = (Status.NOT_AFFECTED, "")
+            expected = (MatchStatus.NOT_AFFECTED, "")
             for first, end in pairs:
                 if rank[first] <= rank[version] < rank[end] + (kind == "last_affected"):
-                    expected = (Status.AFFECTED, end if kind == "fixed" else "")
+                    expected = (MatchStatus.AFFECTED, end if kind == "fixed" else "")
             binary = Component(Package("deb", "debian", "liboak1"), "9:9", "oak", version, "12")
             assert evaluate(advisory, binary)[:2] == expected, (version, events)
 
@@ -128,8 +128,10 @@ def test_languages_agree_with_osv_scanner(
         (advisory.id, component.version): evaluate(advisory, component).status
         for advisory, component in product(map(read_advisory, records), read_sbom(sbom).components)
     }
-    found = {pair for pair, status in ours.items() if status is Status.AFFECTED}
+    found = {pair for pair, status in ours.items() if status is MatchStatus.AFFECTED}
     assert found == {(each.advisory, each.version) for each in theirs}
     counts = Counter(ours.values())
-    assert min(counts[Status.AFFECTED], counts[Status.NOT_AFFECTED]) > RECORDS * VERSIONS / 4
-    assert not counts[Status.UNKNOWN]
+    assert (
+        min(counts[MatchStatus.AFFECTED], counts[MatchStatus.NOT_AFFECTED]) > RECORDS * VERSIONS / 4
+    )
+    assert not counts[MatchStatus.UNKNOWN]

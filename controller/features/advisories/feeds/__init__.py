@@ -1,1 +1,1 @@
-"""Feeds: how advisories are imported, stored, and passed down the tree (decision 166)."""
+"""Imports and stores advisory feeds, and distributes them to child controllers."""

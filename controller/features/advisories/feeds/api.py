@@ -12,7 +12,7 @@ import grpc
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
-from controller.features.advisories.feeds.archives import BadFile
+from controller.features.advisories.feeds.archives import InvalidFeedFile
 from controller.features.advisories.feeds.auditing import audit_fields
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.replica.replica import Replica
@@ -26,24 +26,30 @@ from souverix.v1.advisory_feed_pb2 import (
     ListFeedsResponse,
 )
 
-#: Seconds after which a silent upload ends. Others are refused until then.
-SILENCE_S: Final = 60.0
+#: Idle timeout of an upload, in seconds. A stalled upload blocks other imports until it times out.
+IDLE_TIMEOUT_S: Final = 60.0
 
 
 class FeedMethods(ServicePart):
-    """The feeds of one replica. `copied` waits for the other replicas, and returns those that lack something."""
+    """Implements the advisory feed RPCs.
+
+    `wait_for_replicas` waits until an import is replicated, and returns the IDs of replicas that are still behind.
+    """
 
     def __init__(
-        self, replica: Replica, feeds: LiveFeeds, copied: Callable[[], Awaitable[list[str]]]
+        self,
+        replica: Replica,
+        feeds: LiveFeeds,
+        wait_for_replicas: Callable[[], Awaitable[list[str]]],
     ) -> None:
         super().__init__(replica)
         self._feeds = feeds
-        self._copied = copied
-        #: One upload at a time: each can fill the disk.
+        self._copied = wait_for_replicas
+        #: Allows only one upload at a time, because concurrent uploads could fill the disk.
         self._uploading = asyncio.Lock()
 
     async def list_feeds(self, request: ListFeedsRequest, caller: Caller) -> ListFeedsResponse:
-        """Returns the feeds, and the sources that fail."""
+        """Returns the feeds and the latest update error of each failing source."""
         return ListFeedsResponse(
             feeds=self._feeds.listed(), problems=self._feeds.problems | self._feeds.waits
         )
@@ -51,35 +57,35 @@ class FeedMethods(ServicePart):
     async def import_advisories(
         self, requests: AsyncIterator[ImportAdvisoriesRequest], caller: Caller
     ) -> ImportAdvisoriesResponse:
-        """Imports a file, and audits that. Raises `ServiceError`."""
-        self._replica.require_leader()  # A standby could not audit it.
+        """Imports an uploaded file and writes an audit record. Raises `ServiceError`."""
+        self._replica.require_leader()  # Only the leader can write the audit record.
         if self._uploading.locked():
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "ADVISORIES_BUSY",
-                "another import of advisories runs on this controller; try again when it is over",
+                "another advisory import is in progress on this controller; retry when it has finished",
                 retry_after_ms=5_000,
             )
         try:
             async with self._uploading:
                 reply = await self._import(requests, caller)
-        except BadFile as error:
+        except InvalidFeedFile as error:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "ADVISORIES_UNREADABLE",
-                f"nothing of the file is imported: {error}",
+                f"no advisories were imported: {error}",
             ) from error
         except TimeoutError as error:
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
                 "UPLOAD_STALLED",
-                f"nothing arrived for {SILENCE_S:g} s; import the file again",
+                f"upload stalled: no data received for {IDLE_TIMEOUT_S:g} s; retry the import",
             ) from error
         except OSError as error:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "ADVISORIES_STORAGE_FAILED",
-                f"the import failed on the disk of this controller's data_dir: {error}",
+                f"failed to store advisories in the controller's data_dir: {error}",
             ) from error
         reply.pending_replicas.extend(await self._copied())
         return reply
@@ -90,19 +96,21 @@ class FeedMethods(ServicePart):
         options, reply = ImportAdvisoriesRequest(), ImportAdvisoriesResponse()
         hasher = hashlib.sha256()
 
-        async def pieces() -> AsyncIterator[bytes]:
-            while (request := await asyncio.wait_for(anext(requests, None), SILENCE_S)) is not None:
+        async def read_chunks() -> AsyncIterator[bytes]:
+            while (
+                request := await asyncio.wait_for(anext(requests, None), IDLE_TIMEOUT_S)
+            ) is not None:
                 options.complete |= request.complete
                 hasher.update(request.data)
                 yield request.data
 
-        async def import_audited(path: Path) -> None:
+        async def import_and_audit(path: Path) -> None:
             before = self._feeds.current
             reply.CopyFrom(await self._feeds.import_file(path, whole=options.complete))
             fields = audit_fields(hasher.hexdigest(), reply, before, self._feeds.current)
             await audit_call(self._replica, caller, options, **fields)
 
-        async with self._feeds.received("upload", pieces()) as path:
-            # A caller who hangs up must not escape the audit.
-            await run_uninterrupted(import_audited(path))
+        async with self._feeds.received("upload", read_chunks()) as path:
+            # Write the audit record even if the client disconnects.
+            await run_uninterrupted(import_and_audit(path))
         return reply

@@ -1,4 +1,4 @@
-"""What the audit trail says about an import, from a file or from a URL."""
+"""Builds the audit record for an advisory import from a file or URL."""
 
 from __future__ import annotations
 
@@ -14,19 +14,30 @@ def audit_fields(
     before: Mapping[str, Feed],
     after: Mapping[str, Feed],
 ) -> dict[str, Any]:
-    """Returns fields of the `AuditRecord` for a file with a hash in hex. The feeds are by ecosystem."""
+    """Returns the `AuditRecord` fields that describe an import.
+
+    Args:
+        sha256: The hex digest of the imported file.
+        reply: The import result.
+        before: The feeds before the import, keyed by ecosystem.
+        after: The feeds after the import, keyed by ecosystem.
+    """
     return {
         "resource": f"advisories/sha256:{sha256}",
         "message": f"{reply.changed_count} advisories new or changed, {reply.unreadable_count} unreadable",
         "changes": [
-            {"field": name, "old_value": _said(before.get(name)), "new_value": _said(feed)}
+            {
+                "field": name,
+                "old_value": _format_feed(before.get(name)),
+                "new_value": _format_feed(feed),
+            }
             for name, feed in after.items()
             if feed != before.get(name)
         ],
     }
 
 
-def _said(feed: Feed | None) -> str:
+def _format_feed(feed: Feed | None) -> str:
     if feed is None:
         return ""
     count = f"{feed.advisory_count} advisories"

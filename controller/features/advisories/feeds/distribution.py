@@ -1,4 +1,8 @@
-"""Moves feeds down the tree, by link and by bundle, and between replicas (docs/design/sync-protocol.md)."""
+"""Distributes feeds to other replicas, and to children over sync links or in bundles.
+
+Peers announce a stamp, which is a hash of their feed states. When a stamp changes, the receiver requests packs with the
+advisories that it is missing. See docs/design/sync-protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +15,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from controller.features.advisories.feeds.archives import BadFile
-from controller.features.advisories.feeds.fetching import Fetcher, Peer, Request, find_packs
+from controller.features.advisories.feeds.archives import InvalidFeedFile
+from controller.features.advisories.feeds.fetching import FeedFetcher, FeedPeer, Request, find_packs
 from controller.features.advisories.feeds.live import LiveFeeds
-from controller.features.advisories.feeds.offers import FeedOffers
-from controller.features.advisories.feeds.presence import Presence
-from controller.features.advisories.feeds.states import stamp_of
+from controller.features.advisories.feeds.offers import FeedPackService
+from controller.features.advisories.feeds.presence import EcosystemTracker
+from controller.features.advisories.feeds.states import compute_stamp
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.supply.sboms.index import LiveSboms
 from controller.replica import additions
@@ -32,40 +36,41 @@ from souverix.payloads.files import on_disk
 from souverix.trust.channels import ClientTls
 from souverix.v1.authority_pb2 import SYNC_MODE_MANUAL
 
-#: Seconds between two comparisons of stamps and of wanted ecosystems. They need no network.
+#: Interval between checks for changed stamps or newly needed ecosystems, in seconds. The checks are local.
 INTERVAL_S = 0.5
 
-#: Longest wait in seconds of an export for the parent's news, and of an import for the copies. A person waits for both.
+#: How long an export waits for updates from the parent, and an import waits for replication, in seconds. Both block a
+#: user's command.
 WAIT_S: Final = 30.0
 
 
-class Distribution:
-    """The exchange of feeds at one replica (`controller.sync.feeds.BundledFeeds`). It rests until there is a feed."""
+class FeedDistributor:
+    """Exchanges feeds with peers, and implements `controller.sync.feeds.BundledFeeds`. Idle until a feed exists."""
 
     def __init__(
-        self, host: Host, feeds: LiveFeeds, offers: FeedOffers, presence: Presence
+        self, host: Host, feeds: LiveFeeds, offers: FeedPackService, presence: EcosystemTracker
     ) -> None:
         self._host = host
         self._exchange = host.links.feeds
         self._feeds = feeds
         self._offers = offers
         self._presence = presence
-        #: Makes children ask again after a restart, which forgets what they want.
+        #: Changes the announced stamp on restart, so that children resend their requests, which are not persisted.
         self._salt = os.urandom(8)
         self._notices = 0
-        self._from_parent: Fetcher | None = None
+        self._from_parent: FeedFetcher | None = None
         if (section := host.config.parent) is not None:
             find = partial(self._find_above, ParentPayloadClient(host.replica, host.links, section))
-            peer = Peer(f"parent {section.controller}", find, self._bring_from_above)
-            self._from_parent = Fetcher(peer, feeds, host.payloads)
+            peer = FeedPeer(f"parent {section.controller}", find, self._bring_from_above)
+            self._from_parent = FeedFetcher(peer, feeds, host.payloads)
 
     @property
     def needed(self) -> set[str]:
-        """The ecosystems that are known to be present here or below."""
+        """The ecosystems known to be in use at this controller or its descendants."""
         return self._presence.known.union(*self._offers.asked.values())
 
     async def run(self) -> None:
-        """Follows the parent and the other replicas, until cancelled."""
+        """Fetches feed updates from the parent and the other replicas until cancelled."""
         with self._feeds.listen(lambda _: self._announce()):
             self._announce()
             await self._exchange.in_use.wait()
@@ -80,81 +85,95 @@ class Distribution:
                     await asyncio.sleep(INTERVAL_S)
 
     async def copied(self) -> list[str]:
-        """Waits until the other replicas that run have the same imports. Returns the ids of those that have not."""
-        exchange, end_s = self._exchange, time.monotonic() + WAIT_S
+        """Waits for the running replicas to catch up, and returns the IDs of replicas that are still behind."""
+        exchange, deadline_s = self._exchange, time.monotonic() + WAIT_S
         while True:
             behind = {
-                id_: r for id_, r in exchange.replicas.items() if r.stamp != exchange.own_stamp
+                id_: latest
+                for id_, latest in exchange.replicas.items()
+                if latest.stamp != exchange.own_stamp
             }
             now_s = time.monotonic()
-            if now_s > end_s or all(
-                now_s - r.heard_s > additions.FOLLOWER_TIMEOUT_S for r in behind.values()
+            if now_s > deadline_s or all(
+                now_s - latest.heard_s > additions.FOLLOWER_TIMEOUT_S for latest in behind.values()
             ):
                 return sorted(behind)
             await asyncio.sleep(INTERVAL_S)
 
     async def fetch_for(self, sboms: Collection[DeclaredSbom]) -> None:
-        """Fetches the SBOMs of a release, and the feeds that are missing for them, if links allow. Raises `OSError`."""
+        """Tries to fetch a release's SBOMs and any missing feeds for their packages. Raises `OSError`."""
         if self._exchange.in_use.is_set():
             await self._host.get(LiveSboms).fetch_releases(sboms)
-            whole = {name for name, each in self._feeds.states.items() if each.HasField("archive")}
-            if await self._presence.anywhere() - whole:
+            complete_feeds = {
+                name for name, state in self._feeds.states.items() if state.HasField("archive")
+            }
+            if await self._presence.anywhere() - complete_feeds:
                 await self._update_from_parent()
 
     async def wanted(self) -> WantedFeeds:
-        """Returns what a bundle for the parent asks for."""
+        """Returns the feed request to include in a bundle for the parent."""
         await self._recall()
         return (await self._request_above()).wanted
 
     def heard(self, child: str, wanted: WantedFeeds) -> None:
-        """Takes what the newest bundle of a child asks for."""
+        """Records the feed request from a child's newest bundle."""
         self._offers.heard(child, wanted)
 
     async def packs_for(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
     ) -> list[str]:
-        """Returns the packs of the ecosystems that a child has asked for, or is known here to need.
+        """Builds packs for the ecosystems that a child has requested or is known to use, and returns their digests.
 
-        Raises `PayloadUnavailable`, `OSError`.
+        Args:
+            child: The child's controller ID.
+            domain: The child's domain.
+            sboms: The SBOMs in the bundle, whose packages the packs must also cover.
+            full: Whether to include advisories that the child already has.
+
+        Raises:
+            PayloadUnavailable: If a pack cannot be built.
+            OSError: If disk I/O fails.
         """
         if not self._exchange.in_use.is_set():
             return []
         await self._recall()
-        asked = self._offers.asked.setdefault(child, {})
-        for ecosystem in await self._presence.below(domain, sboms, ECOSYSTEMS.keys() - asked):
-            asked[ecosystem] = FeedState(ecosystem=ecosystem)
+        requested = self._offers.asked.setdefault(child, {})
+        for ecosystem in await self._presence.below(domain, sboms, ECOSYSTEMS.keys() - requested):
+            requested[ecosystem] = FeedState(ecosystem=ecosystem)
         with suppress(TimeoutError):
             await asyncio.wait_for(self._update_from_parent(), WAIT_S)
-        held = [FeedState(ecosystem=name) if full else asked[name] for name in sorted(asked)]
+        child_states = [
+            FeedState(ecosystem=name) if full else requested[name] for name in sorted(requested)
+        ]
         try:
-            return await self._offers.packs(held)
+            return await self._offers.packs(child_states)
         except PayloadError as error:
-            advice = "export with --without-payload all to leave them out"
+            advice = "export with --without-payload all to omit them"
             raise PayloadUnavailable(
-                f"the advisories cannot be packed ({error}); {advice}"
+                f"failed to add advisories to the bundle: {error}; {advice}"
             ) from error
 
     async def merge(self, digest: str) -> None:
-        """Merges a pack that is among the payloads. Raises `PayloadError`, `OSError`."""
+        """Merges a pack from the payload store into the feeds. Raises `PayloadError` or `OSError`."""
         try:
             await self._feeds.merge(self._host.payloads.store, digest)
-        except BadFile as error:
+        except InvalidFeedFile as error:
             await on_disk(self._host.payloads.store.delete, digest)
             raise PayloadDamaged(str(error)) from error
         await self._offers.keep(digest)
 
     def _announce(self) -> None:
         exchange = self._exchange
-        exchange.own_stamp = stamp_of(self._feeds.states.values())
-        # Also without a feed of its own: the children say what this controller should fetch for them.
+        exchange.own_stamp = compute_stamp(self._feeds.states.values())
+        # Announce even without a local feed, so that children report which feeds to fetch on their behalf.
         if exchange.own_stamp or exchange.parent_stamp:
             exchange.announce(hashlib.sha256(self._salt + exchange.own_stamp).digest()[:16])
             exchange.in_use.set()
 
     async def _recall(self) -> None:
-        """Reads what children have asked for in bundles, before this replica has started."""
+        """Loads the feed requests that children sent in bundles before this replica started."""
         ledger = BundleLedger(self._host.config.controller.data_dir / BUNDLES_DIRECTORY)
-        with suppress(OSError):  # The next export tells of it.
+        with suppress(OSError):  # The next export reports the error.
             for child, wanted in (await asyncio.to_thread(ledger.wanted_feeds)).items():
                 if child not in self._offers.asked:
                     self._offers.heard(child, wanted)
@@ -180,13 +199,13 @@ class Distribution:
             self._notices = exchange.parent_notices
             self._from_parent.hurry()
         elif session is None or not session.live.is_set():
-            return  # A controller that syncs by a schedule does not dial in between.
+            return  # With scheduled sync, do not connect outside the schedule.
         await self._from_parent.update(exchange.parent_stamp, request)
 
     async def _find_above(self, parent: ParentPayloadClient, request: Request) -> list[str]:
         if effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
-            raise PayloadUnavailable("in the sync mode manual, only bundles bring feeds")
-        await self._host.carry(0)  # While the link is closed to payloads, a question is wasted.
+            raise PayloadUnavailable("feeds are updated only by bundles in manual sync mode")
+        await self._host.carry(0)  # Skip the request while the link does not allow payloads.
         return await find_packs(
             await parent.addresses(), tls_to_parent(self._host.replica), request
         )
@@ -196,32 +215,36 @@ class Distribution:
         await self.merge(digest)
 
     async def _follow_replicas(self) -> None:
-        exchange, fetchers = self._exchange, dict[tuple[str, str], Fetcher]()
+        exchange, fetchers = self._exchange, dict[tuple[str, str], FeedFetcher]()
         while True:
-            silent_s = time.monotonic() - additions.FOLLOWER_TIMEOUT_S
-            others = {
-                (f"replica {replica}", each.address): each.stamp
-                for replica, each in exchange.replicas.items()
-                if each.stamp not in (b"", exchange.own_stamp) and each.heard_s > silent_s
+            cutoff_s = time.monotonic() - additions.FOLLOWER_TIMEOUT_S
+            changed_stamps = {
+                (f"replica {replica}", latest.address): latest.stamp
+                for replica, latest in exchange.replicas.items()
+                if latest.stamp not in (b"", exchange.own_stamp) and latest.heard_s > cutoff_s
             }
-            for key in fetchers.keys() - others.keys():
+            for key in fetchers.keys() - changed_stamps.keys():
                 del fetchers[key]
                 self._feeds.note(key[0], "")
-            for key, stamp in others.items():
+            for key, stamp in changed_stamps.items():
                 if key not in fetchers:
-                    fetchers[key] = Fetcher(
+                    fetchers[key] = FeedFetcher(
                         self._replica_at(*key), self._feeds, self._host.payloads
                     )
                 await fetchers[key].update(stamp, self._request(ECOSYSTEMS))
             await asyncio.sleep(INTERVAL_S)
 
-    def _replica_at(self, name: str, address: str) -> Peer:
+    def _replica_at(self, name: str, address: str) -> FeedPeer:
         def tls() -> ClientTls | None:
-            own = self._host.replica.credentials
-            return ClientTls.of(own.current, own.current.controller_name()) if own else None
+            credentials = self._host.replica.credentials
+            return (
+                ClientTls.of(credentials.current, credentials.current.controller_name())
+                if credentials
+                else None
+            )
 
-        async def bring(digest: str) -> None:
+        async def fetch_pack(digest: str) -> None:
             await self._host.payloads.cache(digest, partial(download, [address], tls))
             await self.merge(digest)
 
-        return Peer(name, lambda request: find_packs([address], tls(), request), bring)
+        return FeedPeer(name, lambda request: find_packs([address], tls(), request), fetch_pack)

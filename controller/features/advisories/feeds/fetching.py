@@ -1,4 +1,4 @@
-"""Brings the feeds up to date from one peer: the parent, or another replica."""
+"""Fetches feed updates from a single peer: the parent or another replica."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from souverix.payloads.errors import PayloadError, PayloadPostponed, PayloadUnav
 from souverix.payloads.transfers import Payloads
 from souverix.trust.channels import ClientTls
 
-#: Longest wait for packs to be named, in seconds. The peer may have to make whole feeds, after those of others.
+#: Timeout of `FindFeedPacks`, in seconds. The peer may have to pack entire feeds, and serves callers in turn.
 FIND_TIMEOUT_S: Final = 900.0
 
-#: Seconds before the next attempt. They double with each failure: an attempt costs a handshake.
+#: Bounds of the exponential backoff, in seconds. Every attempt costs a TLS handshake.
 FIRST_RETRY_S, MAX_RETRY_S = 1.0, 300.0
 
 Request = feeds_pb2.FindFeedPacksRequest
 
 
-class Peer(NamedTuple):
-    """The steps of an update. They raise `PayloadError` and `OSError`."""
+class FeedPeer(NamedTuple):
+    """A source of feed packs. Both callbacks can raise `PayloadError` and `OSError`."""
 
-    #: For people.
+    #: The name shown in error messages.
     name: str
-    #: Returns digests of packs.
+    #: Returns the digests of the packs that satisfy a request.
     find: Callable[[Request], Awaitable[Sequence[str]]]
-    #: Fetches a pack, and merges it.
+    #: Downloads a pack and merges it into the feeds.
     bring: Callable[[str], Awaitable[None]]
 
 
 async def find_packs(
     addresses: Sequence[str], tls: ClientTls | None, request: Request
 ) -> list[str]:
-    """Asks the first replica that answers. Raises `PayloadUnavailable`."""
+    """Requests pack digests from the first reachable address. Raises `PayloadUnavailable`."""
     try:
         async with Dialer(OPTIONS) as dialer, await dialer.open(addresses, tls) as connection:
             stub = feeds_pb2_grpc.FeedSyncServiceStub(connection.channel)
@@ -49,25 +49,25 @@ async def find_packs(
         raise PayloadUnavailable(str(error.details())) from error
 
 
-class Fetcher:
-    """The updates from one peer."""
+class FeedFetcher:
+    """Fetches packs from one peer, with backoff after failures."""
 
-    def __init__(self, peer: Peer, feeds: LiveFeeds, payloads: Payloads) -> None:
+    def __init__(self, peer: FeedPeer, feeds: LiveFeeds, payloads: Payloads) -> None:
         self._peer = peer
         self._feeds = feeds
         self._payloads = payloads
         self._answered: tuple[bytes, Request] | None = None
-        #: The pack whose transfer was interrupted.
+        #: The digest of the pack whose download was interrupted, if any.
         self._pending = ""
         self._pause_s = self._next_s = 0.0
         self._updating = asyncio.Lock()
 
     def hurry(self) -> None:
-        """Ends the pause after a failure."""
+        """Allows the next attempt immediately."""
         self._next_s = 0.0
 
     async def update(self, stamp: bytes, request: Request) -> None:
-        """Asks the peer, unless nothing has changed on either side. A failure is noted with the feeds."""
+        """Fetches missing packs if the peer's stamp or the request has changed. Records errors in `LiveFeeds`."""
         async with self._updating:
             if (stamp, request) == self._answered or time.monotonic() < self._next_s:
                 return
@@ -86,8 +86,10 @@ class Fetcher:
                 self._feeds.note(self._peer.name, "")
 
     async def _continue(self) -> bool:
-        """Finishes the interrupted pack, if the peer still sends it. On a thin link, the feed changes before a whole
-        one has arrived, and to begin again each time would never end.
+        """Tries to finish an interrupted pack download, and returns whether it completed.
+
+        On a slow link, the feed can change faster than a full pack downloads. Restarting with the newest pack every
+        time would never finish.
         """
         digest = self._pending
         if not digest or not (stored_bytes := (await self._payloads.stat(digest)).stored_bytes):
@@ -108,5 +110,5 @@ class Fetcher:
         try:
             await self._peer.bring(digest)
         finally:
-            self._payloads.remember(digest, None)  # No node waits for it.
+            self._payloads.remember(digest, None)  # Clear any error: no node needs this payload.
         self._pending = ""

@@ -1,4 +1,4 @@
-"""Imports a file into the store, and decides of which feeds it is a whole archive."""
+"""Imports a file into the feed store, and determines the ecosystems for which it is a complete archive."""
 
 from __future__ import annotations
 
@@ -9,110 +9,131 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from controller.features.advisories.feeds.archives import BadFile, is_archive, records_in
-from controller.features.advisories.feeds.states import feed_of, merge_archive
-from controller.features.advisories.feeds.store import FeedStore, Transaction
+from controller.features.advisories.feeds.archives import InvalidFeedFile, is_archive, read_records
+from controller.features.advisories.feeds.states import feed_message, merge_archive
+from controller.features.advisories.feeds.store import FeedStore, FeedTransaction
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
-from controller.features.advisories.osv.records import Advisory, BadAdvisory, read_advisory
+from controller.features.advisories.osv.records import Advisory, InvalidAdvisory, read_advisory
 from souverix.internal.v1.feeds_pb2 import PackedAdvisory, WholeArchive
 from souverix.v1.advisory_feed_pb2 import ImportAdvisoriesResponse
 
-#: Unreadable records that are named, and the length of a name or a reason. So the reply fits into one message.
-MAX_NAMED: Final = 1000
+#: Limits on the number of unreadable records in a response and on the length of their names and reasons. They keep the
+#: response within the message size limit.
+MAX_REPORTED_RECORDS: Final = 1000
 MAX_NAME_CHARACTERS: Final = 200
 
-#: Releases that are noted of a feed. Red Hat, with its update streams, has some dozens. Further ones are unknown.
+#: Maximum number of distribution releases recorded per feed. Red Hat has dozens, counting its update streams. Releases
+#: beyond the limit are treated as not covered.
 MAX_RELEASES: Final = 256
 
-#: How far `modified` may be ahead of the clock. No correction could replace a record from the future.
+#: How far `modified` may be in the future. A future-dated record could not be replaced by a correction.
 MAX_AHEAD_MS: Final = 86_400_000
 
 
-class Imported(NamedTuple):
+class ImportResult(NamedTuple):
     """The outcome of an import."""
 
     reply: ImportAdvisoriesResponse
-    #: Ids of the advisories that are new or newer.
+    #: The IDs of new and updated advisories.
     changed: frozenset[str]
 
 
-def import_into(store: FeedStore, path: Path, now_ms: int, *, whole: bool = False) -> Imported:
-    """Imports an archive or one record, all or nothing. `whole` is as in the request.
+def import_into(store: FeedStore, path: Path, now_ms: int, *, whole: bool = False) -> ImportResult:
+    """Atomically imports an archive or a single record. Blocks.
 
-    Blocks. Raises `BadFile`, `OSError`, `sqlite3.Error`.
+    Args:
+        store: The store to import into.
+        path: The file to import.
+        now_ms: The current Unix time in milliseconds.
+        complete: Whether to accept the archive as complete even if it is much smaller than the previous archive.
+
+    Raises:
+        InvalidFeedFile: If the file is invalid or has no usable records.
+        OSError: If disk I/O fails.
+        sqlite3.Error: If the store fails.
     """
-    with store.changing() as change:
-        running = _Import(change, now_ms)
-        for name, content in records_in(path):
-            running.add(name, content)
-        running.check_useful()
+    with store.changing() as transaction:
+        importer = _Importer(transaction, now_ms)
+        for name, content in read_records(path):
+            importer.add(name, content)
+        importer.check_useful()
         if is_archive(path):
-            running.note_archive(whole)
-            running.add_withdrawals(path)
-        running.reply.feeds.extend(feed_of(change.state(each)) for each in sorted(running.tallies))
-    return Imported(running.reply, frozenset(change.changed))
+            importer.note_archive(whole)
+            importer.add_withdrawals(path)
+        importer.reply.feeds.extend(
+            feed_message(transaction.state(ecosystem)) for ecosystem in sorted(importer.tallies)
+        )
+    return ImportResult(importer.reply, frozenset(transaction.changed))
 
 
 @dataclass(slots=True)
 class _Tally:
-    """What a file has of one ecosystem."""
+    """Statistics about one ecosystem's records in an import file."""
 
     count: int = 0
     content_ms: int = 0
     releases: set[str] = field(default_factory=set)
-    #: Whether a record names this ecosystem alone.
+    #: Whether at least one record refers to no other ecosystem.
     has_own: bool = False
 
 
-class _Import:
-    def __init__(self, change: Transaction, now_ms: int) -> None:
+class _Importer:
+    def __init__(self, transaction: FeedTransaction, now_ms: int) -> None:
         self.reply = ImportAdvisoriesResponse()
         self.tallies: defaultdict[str, _Tally] = defaultdict(_Tally)
-        self._change = change
+        self._change = transaction
         self._now_ms = now_ms
-        # By the clock, so that a store which is set back to a snapshot uses no number again.
-        used = (state.imports.get(change.origin, 0) + 1 for state in change.states.values())
-        self._number = max([now_ms, *used])
-        #: Number of records that name an ecosystem.
+        # Derive the import number from the clock, so that a store restored from a snapshot does not reuse numbers.
+        next_numbers = (
+            state.imports.get(transaction.origin, 0) + 1 for state in transaction.states.values()
+        )
+        self._number = max([now_ms, *next_numbers])
+        #: The number of records that refer to at least one ecosystem.
         self._named_count = 0
-        #: The files of withdrawn advisories that name none, and that no feed has.
+        #: File names of withdrawn advisories that specify no ecosystem and are not in any feed.
         self._withdrawals: set[str] = set()
 
     def add(self, name: str, content: bytes) -> None:
         try:
             advisory = self._read(content)
-        except BadAdvisory as error:
+        except InvalidAdvisory as error:
             self.reply.unreadable_count += 1
-            if len(self.reply.unreadable) < MAX_NAMED:
-                self.reply.unreadable.add(file=_shown(name), reason=_shown(str(error)))
+            if len(self.reply.unreadable) < MAX_REPORTED_RECORDS:
+                self.reply.unreadable.add(file=_sanitize(name), reason=_sanitize(str(error)))
             return
-        named = advisory.ecosystems
-        self._named_count += bool(named)
-        matched = named & ECOSYSTEMS.keys()
-        for ecosystem in matched:
+        ecosystems = advisory.ecosystems
+        self._named_count += bool(ecosystems)
+        supported = ecosystems & ECOSYSTEMS.keys()
+        for ecosystem in supported:
             tally = self.tallies[ecosystem]
             tally.count += 1
             tally.content_ms = max(tally.content_ms, advisory.modified_ms)
-            tally.has_own |= len(named) == 1
+            tally.has_own |= len(ecosystems) == 1
         for key, entries in advisory.entries.items():
-            if key.ecosystem in matched and not advisory.is_withdrawn:
+            if key.ecosystem in supported and not advisory.is_withdrawn:
                 self.tallies[key.ecosystem].releases.update(e.stream.release for e in entries)
-        if not self._put(advisory, content, matched):
+        if not self._put(advisory, content, supported):
             self.reply.skipped_count += 1
-            if advisory.is_withdrawn and not named:
+            if advisory.is_withdrawn and not ecosystems:
                 self._withdrawals.add(name)
 
     def check_useful(self) -> None:
         if self.reply.changed_count or self.reply.known_count:
             return
         if self.reply.skipped_count:
-            raise BadFile(f"it has no advisory for one of {', '.join(ECOSYSTEMS)}")
+            raise InvalidFeedFile(
+                f"the file has no advisories for a supported ecosystem ({', '.join(ECOSYSTEMS)})"
+            )
         if not self.reply.unreadable:
-            raise BadFile("the archive has no file that ends in .json")
+            raise InvalidFeedFile("the archive contains no .json files")
         first = self.reply.unreadable[0]
         if first.file:
-            raise BadFile(f"no record of the archive can be read; {first.file}: {first.reason}")
-        raise BadFile(f"it is no zip archive, and no OSV record: {first.reason}")
+            raise InvalidFeedFile(
+                f"the archive has no readable records; {first.file}: {first.reason}"
+            )
+        raise InvalidFeedFile(
+            f"the file is neither a zip archive nor an OSV record: {first.reason}"
+        )
 
     def note_archive(self, whole: bool) -> None:
         for ecosystem in self._own_ecosystems():
@@ -132,16 +153,23 @@ class _Import:
                 state.imports[self._change.origin] = self._number
 
     def add_withdrawals(self, path: Path) -> None:
-        """Puts them into the archive's feeds, which are known only now. Else an older archive would bring them back."""
+        """Adds withdrawn advisories that specify no ecosystem to the archive's feeds.
+
+        Otherwise, importing an older archive would reinstate them. This needs a second pass, because the archive's
+        ecosystems are known only after all records have been read.
+        """
         ecosystems = self._own_ecosystems()
-        for name, content in records_in(path) if self._withdrawals and ecosystems else ():
+        for name, content in read_records(path) if self._withdrawals and ecosystems else ():
             if name in self._withdrawals:
                 self._withdrawals.remove(name)
-                with suppress(BadAdvisory):  # Two files can have one name.
+                with suppress(InvalidAdvisory):  # Zip entries can have duplicate names.
                     self.reply.skipped_count -= self._put(self._read(content), content, ecosystems)
 
     def _own_ecosystems(self) -> list[str]:
-        """PyPI's archive has some records that name Maven, too. That does not make it Maven's archive."""
+        """Returns the ecosystems that the archive was published for.
+
+        For example, some records in the PyPI archive also list Maven packages, but it is not a Maven archive.
+        """
         return sorted(
             ecosystem
             for ecosystem, tally in self.tallies.items()
@@ -151,29 +179,38 @@ class _Import:
     def _read(self, content: bytes) -> Advisory:
         advisory = read_advisory(content)
         if advisory.modified_ms > self._now_ms + MAX_AHEAD_MS:
-            raise BadAdvisory("modified: it is more than a day ahead of this controller's clock")
+            raise InvalidAdvisory(
+                "modified: the timestamp is more than a day ahead of the controller's clock"
+            )
         return advisory
 
     def _put(self, advisory: Advisory, content: bytes, ecosystems: Collection[str]) -> bool:
-        """Puts an advisory into some feeds, and into those that have it. Returns whether there is any."""
-        change = self._change
-        held = change.modified_ms(advisory.id)
-        feeds = {*ecosystems, *held}
-        if max(held.values(), default=0) > advisory.modified_ms:
-            # A child that gets only the other feed must not be left with the older record.
-            content = change.content(max(held, key=held.__getitem__), advisory.id)
+        """Stores an advisory in the feeds of `ecosystems` and in all feeds that already contain it.
+
+        Returns False if there are no such feeds.
+        """
+        transaction = self._change
+        stored_times_ms = transaction.modified_ms(advisory.id)
+        feeds = {*ecosystems, *stored_times_ms}
+        if max(stored_times_ms.values(), default=0) > advisory.modified_ms:
+            # Use the newer stored record, so that a child gets it no matter which of the feeds it receives.
+            content = transaction.content(
+                max(stored_times_ms, key=stored_times_ms.__getitem__), advisory.id
+            )
             advisory = read_advisory(content)
-        behind = [each for each in feeds if held.get(each, -1) < advisory.modified_ms]
-        for ecosystem in behind:
-            packed = PackedAdvisory(origin=change.origin, number=self._number, content=content)
-            change.put(ecosystem, advisory, packed, ecosystem not in held)
-            change.state(ecosystem).imports[change.origin] = self._number
-        if behind:
+        outdated_feeds = [
+            feed for feed in feeds if stored_times_ms.get(feed, -1) < advisory.modified_ms
+        ]
+        for ecosystem in outdated_feeds:
+            packed = PackedAdvisory(origin=transaction.origin, number=self._number, content=content)
+            transaction.put(ecosystem, advisory, packed, ecosystem not in stored_times_ms)
+            transaction.state(ecosystem).imports[transaction.origin] = self._number
+        if outdated_feeds:
             self.reply.changed_count += 1
         elif feeds:
             self.reply.known_count += 1
         return bool(feeds)
 
 
-def _shown(text: str) -> str:
-    return "".join(each if each.isprintable() else "?" for each in text[:MAX_NAME_CHARACTERS])
+def _sanitize(text: str) -> str:
+    return "".join(char if char.isprintable() else "?" for char in text[:MAX_NAME_CHARACTERS])

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.advisories.feeds.api import FeedMethods
-from controller.features.advisories.feeds.distribution import Distribution
+from controller.features.advisories.feeds.distribution import FeedDistributor
 from controller.features.advisories.feeds.live import LiveFeeds
-from controller.features.advisories.feeds.offers import FeedOffers
-from controller.features.advisories.feeds.presence import Presence
+from controller.features.advisories.feeds.offers import FeedPackService
+from controller.features.advisories.feeds.presence import EcosystemTracker
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.attention.signals import FeedSourceSignal, StaleFeedSignal
 from controller.rpc.host import Host
@@ -19,23 +19,25 @@ from souverix.v1 import advisory_feed_pb2
 
 
 def install(host: Host) -> LiveFeeds:
-    """Imports feeds, passes them on, and tells their age. Raises `ConfigError`."""
+    """Sets up feed import, distribution and staleness monitoring. Raises `ConfigError`."""
     settings = host.config.advisories
     feeds = LiveFeeds(host.config.controller.data_dir, settings.max_age_days)
-    offers = FeedOffers(host, feeds)
-    distribution = Distribution(host, feeds, offers, Presence(host.replica, host.get(LiveSboms)))
+    offers = FeedPackService(host, feeds)
+    distribution = FeedDistributor(
+        host, feeds, offers, EcosystemTracker(host.replica, host.get(LiveSboms))
+    )
     host.links.feeds.bundled = distribution
 
-    async def loaded() -> None:
+    async def wait_until_loaded() -> None:
         await feeds.loaded.wait()
 
-    def old_feeds() -> Iterator[StaleFeedSignal]:
+    def stale_feeds() -> Iterator[StaleFeedSignal]:
         for feed in feeds.listed():
             if feed.stale:
                 day = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
                 yield StaleFeedSignal(feed.ecosystem, day, feed.ecosystem in distribution.needed)
 
-    def ages() -> Iterator[catalogue.GaugeValue]:
+    def age_gauges() -> Iterator[catalogue.GaugeValue]:
         for ecosystem, state in feeds.states.items():
             if state.HasField("archive"):
                 age_s = max(0, wall_clock_ms() - state.archive.content_ms) / 1000
@@ -43,16 +45,16 @@ def install(host: Host) -> LiveFeeds:
 
     host.run_always(feeds)
     host.run_always(distribution)
-    host.before_serving(loaded)
+    host.before_serving(wait_until_loaded)
     host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distribution.copied))
     host.serve(feeds_pb2, offers, machines_only=True)
-    host.signals.provide(StaleFeedSignal, old_feeds)
+    host.signals.provide(StaleFeedSignal, stale_feeds)
     host.signals.provide(
         FeedSourceSignal, lambda: map(FeedSourceSignal._make, feeds.problems.items())
     )
-    host.add_gauges(ages)
+    host.add_gauges(age_gauges)
     for source in settings.sources:
-        # Not at the top: httpx loads slowly.
+        # Imported lazily, because httpx is slow to load.
         from controller.features.advisories.feeds.sources import ScheduledSource
 
         host.run_on_leader(ScheduledSource(source, feeds), needs_signing_key=False)

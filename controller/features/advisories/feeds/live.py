@@ -1,4 +1,4 @@
-"""The feeds of a running replica. All changes pass here, one at a time, and off the event loop."""
+"""Manages a running replica's feeds. All changes are serialized, and run in a worker thread."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from controller.features.advisories.feeds.archives import MAX_FILE_BYTES, BadFile
+from controller.features.advisories.feeds.archives import MAX_FILE_BYTES, InvalidFeedFile
 from controller.features.advisories.feeds.importing import import_into
-from controller.features.advisories.feeds.packs import Merged, merge_pack
-from controller.features.advisories.feeds.states import feed_of
-from controller.features.advisories.feeds.store import FeedStore, check_room
+from controller.features.advisories.feeds.packs import PackMergeResult, merge_pack
+from controller.features.advisories.feeds.states import feed_message
+from controller.features.advisories.feeds.store import FeedStore, require_free_space
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.feeds_pb2 import FeedState
 from souverix.payloads.files import PayloadStore, on_disk
@@ -24,22 +24,23 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: Gets the ids of the changed advisories. There are none if only the age of a feed has changed.
+#: Receives the IDs of changed advisories. The set is empty if only feed metadata, such as its age, changed.
 Listener = Callable[[frozenset[str]], None]
 
 
 class LiveFeeds:
-    """The feeds in a data directory. `run` must be running."""
+    """Provides async access to the feed store in a data directory. Requires a task that executes `run`."""
 
     def __init__(self, directory: Path, max_age_days: float) -> None:
         self.store = FeedStore(directory / "advisories.sqlite")
-        #: Both by ecosystem. A change replaces them.
+        #: Both mappings are keyed by ecosystem. They are replaced on every change, never mutated.
         self.states: Mapping[str, FeedState] = {}
         self.current: Mapping[str, Feed] = {}
-        #: Set once these are read from the disk.
+        #: Set once the feeds have been loaded from disk.
         self.loaded = asyncio.Event()
         self._problems: dict[str, str] = {}
-        #: Like `problems`, for links that are down or closed to payloads. These are no attention item.
+        #: Why updates are postponed, by source: for example, a link is down. Unlike `problems`, these do not raise an
+        #: attention item.
         self.waits: dict[str, str] = {}
         self._directory = directory
         self._max_age_ms = max_age_days * 86_400_000
@@ -47,35 +48,37 @@ class LiveFeeds:
         self._changing = asyncio.Lock()
 
     async def run(self) -> None:
-        """Loads the feeds, and closes the store when it is cancelled."""
+        """Loads the feeds, and closes the store on cancellation."""
         try:
             try:
                 self._publish(await asyncio.to_thread(self._load), frozenset())
             except (sqlite3.Error, OSError) as error:
-                self.note(self.store.path.name, f"{error}; repair the disk, and restart")
+                self.note(
+                    self.store.path.name, f"{error}; fix the disk problem and restart the replica"
+                )
             self.loaded.set()
             await asyncio.Future()
         finally:
             self.store.close()
             async with self._changing:
-                pass  # A change ends at its next record.
+                pass  # Wait for a running change to abort at its next record.
 
     @property
     def problems(self) -> dict[str, str]:
-        """Why the last update from a source has failed, by source. A damaged store counts as one."""
+        """The latest update error of each failing source. A corrupt store is reported under its file name."""
         damage = self.store.damage
         return self._problems | ({self.store.path.name: damage} if damage else {})
 
     def listed(self) -> list[Feed]:
-        """Returns the feeds in order, with `old`."""
-        feeds = [feed_of(state) for state in self.states.values()]
+        """Returns the feeds sorted by ecosystem, with the `stale` field set."""
+        feeds = [feed_message(state) for state in self.states.values()]
         for feed in feeds:
             feed.stale = wall_clock_ms() - feed.content_time.ToMilliseconds() > self._max_age_ms
         return feeds
 
     @contextmanager
     def listen(self, listener: Listener) -> Iterator[None]:
-        """Calls a listener on the event loop after each change, during the block."""
+        """Registers a listener for the duration of the context. It runs on the event loop after each change."""
         self._listeners.append(listener)
         try:
             yield
@@ -83,7 +86,10 @@ class LiveFeeds:
             self._listeners.remove(listener)
 
     def note(self, source: str, problem: str, *, is_wait: bool = False) -> None:
-        """Notes why an update from a source has failed, or waits. Empty: it has succeeded."""
+        """Records why an update from `source` failed, or clears the record if `problem` is empty.
+
+        Set `is_postponed` for expected delays, which should not raise an attention item.
+        """
         before = self._problems.pop(source, ""), self.waits.pop(source, "")
         if problem:
             (self.waits if is_wait else self._problems)[source] = problem
@@ -91,39 +97,47 @@ class LiveFeeds:
                 _log.warning("failed to update feeds", extra={"source": source, "error": problem})
 
     @asynccontextmanager
-    async def received(self, name: str, pieces: AsyncIterable[bytes]) -> AsyncIterator[Path]:
-        """Yields a temporary file with some pieces. A name has one user at a time. Raises `BadFile`, `OSError`."""
+    async def received(self, name: str, chunks: AsyncIterable[bytes]) -> AsyncIterator[Path]:
+        """Writes `chunks` to a temporary file and yields its path.
+
+        Concurrent callers must use different names. Raises `InvalidFeedFile` if the file is too large, or `OSError`.
+        """
         path = self._directory / f"advisories.{name}.part"
         try:
             with path.open("wb") as file:
-                async for piece in pieces:
-                    if file.tell() + len(piece) > MAX_FILE_BYTES:
-                        raise BadFile(f"it has more than {MAX_FILE_BYTES // 2**30} GiB")
-                    check_room(self._directory, len(piece))
-                    await on_disk(file.write, piece)
+                async for chunk in chunks:
+                    if file.tell() + len(chunk) > MAX_FILE_BYTES:
+                        raise InvalidFeedFile(
+                            f"the file is larger than {MAX_FILE_BYTES // 2**30} GiB"
+                        )
+                    require_free_space(self._directory, len(chunk))
+                    await on_disk(file.write, chunk)
             yield path
         finally:
             path.unlink(missing_ok=True)
 
     async def import_file(self, path: Path, *, whole: bool = False) -> ImportAdvisoriesResponse:
-        """Imports an archive or one record. `whole` is as in the request. Raises `BadFile`, `OSError`."""
+        """Runs `import_into` in a worker thread and notifies listeners. Raises `InvalidFeedFile` or `OSError`."""
         now_ms = wall_clock_ms()
         reply = await self._change(lambda: import_into(self.store, path, now_ms, whole=whole))
-        old = {feed.ecosystem for feed in self.listed() if feed.stale}
+        stale_ecosystems = {feed.ecosystem for feed in self.listed() if feed.stale}
         for feed in reply.feeds:
-            feed.stale = feed.ecosystem in old
+            feed.stale = feed.ecosystem in stale_ecosystems
         return reply
 
     async def merge(self, payloads: PayloadStore, digest: str) -> None:
-        """Merges a pack. Raises `BadFile`, `OSError`."""
+        """Merges a pack from the payload store. Raises `InvalidFeedFile` or `OSError`."""
 
-        def work() -> tuple[Merged, frozenset[str]]:
+        def work() -> tuple[PackMergeResult, frozenset[str]]:
             with payloads.open(digest) as file:
                 merged = merge_pack(self.store, file)
             return merged, merged.changed
 
         ecosystem, has_base, _ = await self._change(work)
-        problem = "it has got changes without what came before: export the parent's next bundle with --full"
+        problem = (
+            "received an incremental update, but earlier updates are missing; export the parent's next "
+            "bundle with --full"
+        )
         self.note(f"feed {ecosystem}", "" if has_base else problem, is_wait=True)
 
     async def _change(self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
@@ -137,17 +151,17 @@ class LiveFeeds:
                 return result
 
         await self.loaded.wait()
-        # The thread goes on without its caller, and listeners must hear of what it commits.
+        # The thread keeps running if the caller is cancelled, and listeners must still be notified of its commit.
         return await asyncio.shield(run())
 
     def _load(self) -> dict[str, FeedState]:
-        for left in self._directory.glob("advisories.*.part"):
-            left.unlink()
+        for leftover in self._directory.glob("advisories.*.part"):
+            leftover.unlink()
         return self.store.states()
 
     def _publish(self, states: Mapping[str, FeedState], changed: frozenset[str]) -> None:
         if changed or states != self.states:
             self.states = states
-            self.current = {ecosystem: feed_of(state) for ecosystem, state in states.items()}
+            self.current = {ecosystem: feed_message(state) for ecosystem, state in states.items()}
             for listener in list(self._listeners):
                 listener(changed)

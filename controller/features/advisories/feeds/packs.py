@@ -1,4 +1,7 @@
-"""A pack is the payload that brings one feed of a recipient up to date (docs/design/sync-protocol.md)."""
+"""Writes and merges packs: payloads with the advisories that a peer is missing from one feed.
+
+See docs/design/sync-protocol.md for the format.
+"""
 
 from __future__ import annotations
 
@@ -9,35 +12,42 @@ from typing import IO, Final, NamedTuple
 import zstandard
 from google.protobuf.message import DecodeError, Message
 
-from controller.features.advisories.feeds.archives import BadFile
+from controller.features.advisories.feeds.archives import InvalidFeedFile
 from controller.features.advisories.feeds.states import covers, merge
-from controller.features.advisories.feeds.store import FeedStore, Transaction
+from controller.features.advisories.feeds.store import FeedStore, FeedTransaction
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.records import (
     MAX_ADVISORY_BYTES,
-    BadAdvisory,
+    InvalidAdvisory,
     read_advisory,
 )
 from souverix.internal.v1.feeds_pb2 import FeedPackHeader, PackedAdvisory
 
-#: A record, with its origin and number.
+#: Maximum size of a record plus its origin and import number.
 MAX_MESSAGE_BYTES: Final = MAX_ADVISORY_BYTES + 1024
 
 _LENGTH_BYTES: Final = 4
 
 
-class Merged(NamedTuple):
+class PackMergeResult(NamedTuple):
     """The outcome of a merge."""
 
     ecosystem: str
-    #: Whether the store had the imports that the pack leaves out.
+    #: Whether the store already had the imports that the pack omits.
     has_base: bool
-    #: Ids of the advisories that are new or newer.
+    #: The IDs of new and updated advisories.
     changed: frozenset[str]
 
 
 def write_pack(store: FeedStore, ecosystem: str, base: Mapping[str, int], file: IO[bytes]) -> None:
-    """Writes what a feed has beyond some imports. Blocks. Raises `OSError`, `sqlite3.Error`."""
+    """Writes a pack with the advisories imported since `base`. Blocks, and raises `OSError` or `sqlite3.Error`.
+
+    Args:
+        store: The store to read from.
+        ecosystem: The feed to pack.
+        base: The latest import number that the recipient has from each origin store. Empty for a full pack.
+        file: Receives the compressed pack, and is left open.
+    """
     compressor = zstandard.ZstdCompressor(write_checksum=True)
     with store.snapshot() as view, compressor.stream_writer(file, closefd=False) as writer:
         header = FeedPackHeader(base=base, state=view.state(ecosystem))
@@ -47,39 +57,40 @@ def write_pack(store: FeedStore, ecosystem: str, base: Mapping[str, int], file: 
         writer.write(bytes(_LENGTH_BYTES))
 
 
-def merge_pack(store: FeedStore, file: IO[bytes]) -> Merged:
-    """Merges a pack, all or nothing. Blocks. Raises `BadFile`, `OSError`, `sqlite3.Error`."""
-    messages = _messages(file)
+def merge_pack(store: FeedStore, file: IO[bytes]) -> PackMergeResult:
+    """Merges a pack atomically. Blocks, and raises `InvalidFeedFile`, `OSError` or `sqlite3.Error`."""
+    messages = _read_messages(file)
     try:
         header = FeedPackHeader.FromString(next(messages, b""))
         if (ecosystem := header.state.ecosystem) not in ECOSYSTEMS:
-            return Merged(ecosystem, True, frozenset())  # The sender is of a later release.
-        with store.changing() as change:
+            return PackMergeResult(ecosystem, True, frozenset())  # The sender runs a newer version.
+        with store.changing() as transaction:
             for data in messages:
                 try:
-                    _merge_advisory(change, ecosystem, PackedAdvisory.FromString(data))
-                except BadAdvisory:
+                    _merge_advisory(transaction, ecosystem, PackedAdvisory.FromString(data))
+                except InvalidAdvisory:
                     if header.state.HasField("archive"):
                         header.state.archive.unreadable_count += 1
-            # Without the base, the advisories are still true. But the feed is not as fresh as the sender's.
-            if has_base := covers(change.state(ecosystem).imports, header.base):
-                merge(change.state(ecosystem), header.state)
+            # If the base is missing, keep the advisories, but do not claim to be as up to date as the sender.
+            if has_base := covers(transaction.state(ecosystem).imports, header.base):
+                merge(transaction.state(ecosystem), header.state)
     except (zstandard.ZstdError, DecodeError, OverflowError) as error:
-        raise BadFile(f"a pack of advisories is damaged: {error}") from error
-    return Merged(ecosystem, has_base, frozenset(change.changed))
+        raise InvalidFeedFile(f"the advisory pack is corrupt: {error}") from error
+    return PackMergeResult(ecosystem, has_base, frozenset(transaction.changed))
 
 
-def _merge_advisory(change: Transaction, ecosystem: str, packed: PackedAdvisory) -> None:
+def _merge_advisory(transaction: FeedTransaction, ecosystem: str, packed: PackedAdvisory) -> None:
     advisory = read_advisory(packed.content)
-    held_ms = change.modified_ms(advisory.id).get(ecosystem, -1)
-    # The content decides a tie, so that replicas agree.
-    if advisory.modified_ms > held_ms or (
-        advisory.modified_ms == held_ms and packed.content > change.content(ecosystem, advisory.id)
+    stored_ms = transaction.modified_ms(advisory.id).get(ecosystem, -1)
+    # Break ties by content, so that all replicas choose the same record.
+    if advisory.modified_ms > stored_ms or (
+        advisory.modified_ms == stored_ms
+        and packed.content > transaction.content(ecosystem, advisory.id)
     ):
-        change.put(ecosystem, advisory, packed, held_ms < 0)
+        transaction.put(ecosystem, advisory, packed, stored_ms < 0)
 
 
-def _messages(file: IO[bytes]) -> Iterator[bytes]:
+def _read_messages(file: IO[bytes]) -> Iterator[bytes]:
     reader = zstandard.ZstdDecompressor().stream_reader(file, closefd=False)
 
     def read(size_bytes: int) -> bytes:
@@ -90,4 +101,4 @@ def _messages(file: IO[bytes]) -> Iterator[bytes]:
     while size_bytes := int.from_bytes(read(_LENGTH_BYTES), "big"):
         yield read(size_bytes)
     if reader.read(1):  # The checksum is verified at the end.
-        raise DecodeError("bytes follow its end")
+        raise DecodeError("unexpected data after the end marker")

@@ -1,4 +1,4 @@
-"""Finds the ecosystems that SBOMs name. Only their feeds are worth a link's bytes."""
+"""Finds the ecosystems that appear in SBOMs. To save bandwidth, only their feeds are transferred."""
 
 from __future__ import annotations
 
@@ -8,53 +8,55 @@ from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
 
-from controller.features.advisories.osv.ecosystems import ecosystem_of
+from controller.features.advisories.osv.ecosystems import package_ecosystem
 from controller.features.supply.sboms.index import LiveSboms
 from controller.replica.replica import Replica
 from controller.sync.content.stored_sboms import DeclaredSbom
 
 
-class Presence:
-    """The ecosystems in the SBOM index of one replica."""
+class EcosystemTracker:
+    """Tracks which ecosystems appear in a replica's SBOM index."""
 
     def __init__(self, replica: Replica, sboms: LiveSboms) -> None:
         self._replica = replica
         self._sboms = sboms
-        #: The numbers of the index's packages, by ecosystem.
+        #: Package IDs from the SBOM index, grouped by ecosystem.
         self._packages: defaultdict[str, list[int]] = defaultdict(list)
         self._last = 0
 
     @property
     def known(self) -> set[str]:
-        """The result of the last `anywhere`."""
+        """The ecosystems found by the most recent `refresh`."""
         return self._packages.keys() - {""}
 
     async def anywhere(self) -> set[str]:
-        """Returns the ecosystems of all documents in the index. Reads only what is new there."""
-        last = self._last
-        # Events must cross an air gap also while this cache fails.
+        """Reads newly indexed packages, and returns the ecosystems of all indexed SBOMs."""
+        last_id = self._last
+        # A broken SBOM index must not prevent bundle exports.
         with suppress(sqlite3.Error):
-            packages = await asyncio.to_thread(lambda: self._sboms.store.packages_after(last))
-            for number, package in packages:
-                if number > self._last:
-                    self._last = number
-                    self._packages[ecosystem_of(package)].append(number)
+            packages = await asyncio.to_thread(lambda: self._sboms.store.packages_after(last_id))
+            for package_id, package in packages:
+                if package_id > self._last:
+                    self._last = package_id
+                    self._packages[package_ecosystem(package)].append(package_id)
         return self.known
 
     async def below(
-        self, domain: str, sboms: Collection[DeclaredSbom], among: set[str]
+        self, domain: str, sboms: Collection[DeclaredSbom], candidates: set[str]
     ) -> set[str]:
-        """Returns those of some ecosystems that the nodes of a subtree have, or some releases. Raises `OSError`."""
-        found = set[str]()
+        """Returns the candidate ecosystems that appear in `sboms` or on nodes in a subtree. Raises `OSError`."""
+        in_use = set[str]()
         await self._replica.nodes.caught_up()
         domains = set(self._replica.state.authority.subtree_of(domain))
         documents = self._sboms.nodes.documents_in(domains)
         with suppress(sqlite3.Error):
-            for ecosystem in among & await self.anywhere():
+            for ecosystem in candidates & await self.anywhere():
                 packages = self._packages[ecosystem][:]
                 if await asyncio.to_thread(self._sboms.store.has_any, packages, documents):
-                    found.add(ecosystem)
+                    in_use.add(ecosystem)
         for sbom in sboms:
-            if among - found and (document := await self._sboms.release_document(sbom)):
-                found.update(ecosystem_of(each.package) for each in document.components)
-        return found & among
+            if candidates - in_use and (document := await self._sboms.release_document(sbom)):
+                in_use.update(
+                    package_ecosystem(component.package) for component in document.components
+                )
+        return in_use & candidates

@@ -1,4 +1,4 @@
-"""Imports archives from the URLs in the settings, on a schedule."""
+"""Periodically imports advisory archives from configured URLs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import httpx
 from controller.config.sections import AdvisorySourceSection, ConfigError
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
-from controller.features.advisories.feeds.archives import BadFile
+from controller.features.advisories.feeds.archives import InvalidFeedFile
 from controller.features.advisories.feeds.auditing import audit_fields
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.fleet.audit.entries import write_audit
@@ -28,42 +28,48 @@ from souverix.v1 import audit_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Longest silence of a server, and longest download, in seconds: a gigabyte at 50 kB/s.
-SILENCE_S: Final = 60.0
-DOWNLOAD_S: Final = 6 * 3600.0
+#: Idle timeout and total timeout of a download, in seconds. The total allows for a gigabyte at 50 kB/s.
+IDLE_TIMEOUT_S: Final = 60.0
+DOWNLOAD_TIMEOUT_S: Final = 6 * 3600.0
 
-#: Seconds before the attempt after a failure. They double up to the interval: each attempt may be a whole download.
+#: Initial retry delay in seconds. It doubles up to the import interval, because each attempt may download the entire
+#: archive.
 FIRST_RETRY_S = 60.0
 
-#: Unreadable records of an archive that get a line in the log.
+#: Maximum number of unreadable records logged per archive.
 MAX_LOGGED: Final = 100
 
-#: Mirrors and object stores need one or two.
+#: Mirrors and object stores typically redirect once or twice.
 MAX_REDIRECTS: Final = 5
 
-_CONDITIONS: Final = {b"etag": b"If-None-Match", b"last-modified": b"If-Modified-Since"}
+_CONDITIONAL_HEADERS: Final = {b"etag": b"If-None-Match", b"last-modified": b"If-Modified-Since"}
 
 
-class _Refused(Exception):
-    """The server has not sent the file."""
+class _DownloadError(Exception):
+    """The server did not return a usable archive."""
 
 
 class ScheduledSource:
-    """One URL. Messages name the source and not the URL, which may contain a token. Raises `ConfigError`."""
+    """Imports from one URL. The constructor raises `ConfigError` if the CA file cannot be loaded.
+
+    Messages identify the source by name, because the URL may contain a token.
+    """
 
     def __init__(self, settings: AdvisorySourceSection, feeds: LiveFeeds) -> None:
         self._settings = settings
         self._feeds = feeds
         self._name = f"source {settings.name}"
-        #: The headers that ask for the file only if it has changed since its last import.
+        #: Conditional request headers that skip the download if the file is unchanged since the last import.
         self._conditions: dict[bytes, bytes] = {}
         try:
             self._tls = ssl.create_default_context(cafile=settings.ca or None)
         except (OSError, ValueError) as error:
-            raise ConfigError(f"the ca of advisory {self._name} cannot be used: {error}") from error
+            raise ConfigError(
+                f"failed to load the CA file of advisory {self._name}: {error}"
+            ) from error
 
     async def run(self, journal: Journal) -> None:
-        """Imports now, and then after each interval, until cancelled."""
+        """Imports immediately and then at the configured interval, until cancelled."""
         interval_s, retry_s = self._settings.interval_hours * 3600, 0.0
         try:
             while True:
@@ -72,26 +78,26 @@ class ScheduledSource:
                 retry_s = min(2 * retry_s or FIRST_RETRY_S, interval_s) if problem else 0.0
                 await asyncio.sleep(retry_s or interval_s)
         finally:
-            self._feeds.note(self._name, "")  # It is the next leader's matter.
+            self._feeds.note(self._name, "")  # The next leader reports its own errors.
 
     async def attempt(self, journal: Journal) -> str:
-        """Imports the file if it has changed. Returns why that failed, or an empty text."""
+        """Imports the file if it has changed. Returns an error message, or an empty string on success."""
         try:
-            await asyncio.wait_for(self._import(journal), DOWNLOAD_S)
+            await asyncio.wait_for(self._import(journal), DOWNLOAD_TIMEOUT_S)
         except (TimeoutError, httpx.TimeoutException):
-            return "the server has not sent the file in time"
+            return "the download timed out"
         except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
             return f"the download failed: {str(error) or type(error).__name__:.200}"
-        except (_Refused, BadFile, OSError) as error:
+        except (_DownloadError, InvalidFeedFile, OSError) as error:
             return str(error)
         except (JournalError, LogError) as error:
-            return f"the file is imported, but that is not audited yet: {error}"
+            return f"imported the file, but failed to write the audit record: {error}"
         return ""
 
     async def _import(self, journal: Journal) -> None:
         url, headers = self._settings.url, {b"Accept-Encoding": b"identity", **self._conditions}
         proxy = httpx_options(url, os.environ)
-        async with httpx.AsyncClient(verify=self._tls, timeout=SILENCE_S, **proxy) as http:
+        async with httpx.AsyncClient(verify=self._tls, timeout=IDLE_TIMEOUT_S, **proxy) as http:
             request = http.build_request("GET", url, headers=headers)
             for _ in range(MAX_REDIRECTS + 1):
                 async with aclosing(await http.send(request, stream=True)) as response:
@@ -99,22 +105,22 @@ class ScheduledSource:
                         return await self._take(response, journal)
                 scheme, request = request.url.scheme, response.next_request
                 if request.url.scheme not in (scheme, "https") or not is_safe_url(str(request.url)):
-                    raise _Refused("the server redirects to an address without TLS")
-        raise _Refused(f"the server redirects more than {MAX_REDIRECTS} times")
+                    raise _DownloadError("the server redirected to a non-TLS URL")
+        raise _DownloadError(f"too many redirects (limit {MAX_REDIRECTS})")
 
     async def _take(self, response: httpx.Response, journal: Journal) -> None:
         if response.status_code == httpx.codes.NOT_MODIFIED and self._conditions:
             return
         if response.status_code != httpx.codes.OK:
-            raise _Refused(f"the server answers {response.status_code}")
+            raise _DownloadError(f"the server returned HTTP {response.status_code}")
         source, hasher = self._settings.name, hashlib.sha256()
 
-        async def pieces() -> AsyncIterator[bytes]:
-            async for piece in response.aiter_raw():
-                hasher.update(piece)
-                yield piece
+        async def read_chunks() -> AsyncIterator[bytes]:
+            async for chunk in response.aiter_raw():
+                hasher.update(chunk)
+                yield chunk
 
-        async with self._feeds.received(f"source-{source}", pieces()) as path:
+        async with self._feeds.received(f"source-{source}", read_chunks()) as path:
             before = self._feeds.current
             reply = await self._feeds.import_file(path)
         record = audit_pb2.AuditRecord(
@@ -125,16 +131,19 @@ class ScheduledSource:
         record.message = f"{self._name}: {record.message}"
         await journal.submit(lambda proposal: _audit(proposal, record))
         _log.info("imported advisories", extra={"source": source, "changed": reply.changed_count})
-        for each in reply.unreadable[:MAX_LOGGED]:
-            fields = {"source": source, "path": each.file, "error": each.reason}
-            _log.warning("advisory is unreadable", extra=fields)
+        for unreadable in reply.unreadable[:MAX_LOGGED]:
+            fields = {"source": source, "path": unreadable.file, "error": unreadable.reason}
+            _log.warning("skipped unreadable advisory", extra=fields)
         if reply.partial_ecosystems:
-            raise _Refused(
-                f"the archive has much less of {', '.join(reply.partial_ecosystems)} than the one before; if it is "
-                "whole, import it once with `souverixctl create advisories FILE --complete`"
+            raise _DownloadError(
+                f"the archive has far fewer {', '.join(reply.partial_ecosystems)} advisories than the "
+                "previous archive; if this is expected, import it once with `souverixctl create "
+                "advisories FILE --complete`"
             )
         headers = ((name.lower(), value) for name, value in response.headers.raw)
-        self._conditions = {_CONDITIONS[n]: value for n, value in headers if n in _CONDITIONS}
+        self._conditions = {
+            _CONDITIONAL_HEADERS[n]: value for n, value in headers if n in _CONDITIONAL_HEADERS
+        }
 
 
 def _audit(proposal: Proposal, record: audit_pb2.AuditRecord) -> None:

@@ -1,4 +1,12 @@
-"""What a replica has of a feed, and how two such states merge. The imports are a version vector. No I/O."""
+"""Compares and merges feed states. Performs no I/O.
+
+`FeedState.imports` is a version vector that maps each origin (a store where files were imported) to its latest import
+number. Invariant: a store has every advisory from the imports in its vector, or a newer version of that advisory.
+
+For example, a child at {a: 5} gets a pack from a parent at {a: 7, b: 2}. The pack contains origin a's imports after 5
+and all of origin b's imports. The child stores the advisories and advances to {a: 7, b: 2}. A child at {a: 3} would
+store the same advisories but keep its vector, because it would still be missing imports 4 and 5.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +18,18 @@ from typing import Final
 from souverix.internal.v1.feeds_pb2 import FeedState, WholeArchive
 from souverix.v1.advisory_feed_pb2 import Feed
 
-#: Share of the last archive's records that a whole one has. Publishers withdraw records, and seldom delete them.
-WHOLE_SHARE: Final = 0.9
+#: An archive is considered complete if it has at least this fraction of the previous archive's record count. Publishers
+#: mark records as withdrawn, and rarely delete them.
+MIN_COMPLETE_FRACTION: Final = 0.9
 
 
-def covers(held: Mapping[str, int], imports: Mapping[str, int]) -> bool:
-    """Tells whether all of some imports are among those that are held."""
-    return all(held.get(origin, 0) >= number for origin, number in imports.items())
+def covers(stored: Mapping[str, int], imports: Mapping[str, int]) -> bool:
+    """Returns whether the version vector `stored` includes all of `imports`."""
+    return all(stored.get(origin, 0) >= number for origin, number in imports.items())
 
 
 def merge(state: FeedState, other: FeedState) -> None:
-    """Adds the imports of another state. The caller has stored their advisories."""
+    """Merges `other` into `state`. The caller must already have stored the corresponding advisories."""
     for origin, number in other.imports.items():
         state.imports[origin] = max(number, state.imports[origin])
     if other.HasField("archive"):
@@ -28,24 +37,33 @@ def merge(state: FeedState, other: FeedState) -> None:
 
 
 def merge_archive(state: FeedState, archive: WholeArchive) -> None:
-    """Notes an archive. Of two, the newer one counts, unless the older one shows that it is not whole."""
-    both = (state.archive, archive)
-    older, newer = sorted(both, key=lambda a: (a.content_ms, a.advisory_count, -a.unreadable_count))
-    chosen = newer if newer.peak_count >= WHOLE_SHARE * older.advisory_count else older
-    releases = {r for each in both if each.content_ms == chosen.content_ms for r in each.releases}
+    """Records an archive in `state`. The newer archive wins, unless it is too small to be complete."""
+    candidates = (state.archive, archive)
+    older, newer = sorted(
+        candidates, key=lambda a: (a.content_ms, a.advisory_count, -a.unreadable_count)
+    )
+    chosen = newer if newer.peak_count >= MIN_COMPLETE_FRACTION * older.advisory_count else older
+    releases = {
+        r
+        for candidate in candidates
+        if candidate.content_ms == chosen.content_ms
+        for r in candidate.releases
+    }
     peak_count = max(older.peak_count, newer.peak_count)
     state.archive.CopyFrom(chosen)
     state.archive.releases[:], state.archive.peak_count = sorted(releases), peak_count
 
 
-def stamp_of(states: Iterable[FeedState]) -> bytes:
-    """Returns a hash of the imports of some feeds. It is empty for none."""
-    parts = [(each.ecosystem, each.advisory_count, sorted(each.imports.items())) for each in states]
+def compute_stamp(states: Iterable[FeedState]) -> bytes:
+    """Returns a hash that changes whenever the feeds change, or empty bytes if there are no feeds."""
+    parts = [
+        (state.ecosystem, state.advisory_count, sorted(state.imports.items())) for state in states
+    ]
     return hashlib.sha256(json.dumps(sorted(parts)).encode()).digest()[:16] if parts else b""
 
 
-def feed_of(state: FeedState) -> Feed:
-    """Returns a feed as callers see it, without `old`."""
+def feed_message(state: FeedState) -> Feed:
+    """Converts a feed state to its API message, leaving `stale` unset."""
     feed = Feed(
         ecosystem=state.ecosystem,
         advisory_count=state.advisory_count,

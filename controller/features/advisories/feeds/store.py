@@ -1,7 +1,7 @@
-"""Stores the feeds of one replica, in SQLite.
+"""Stores a replica's advisory feeds in SQLite.
 
-Each feed has its own row for an advisory, because feeds travel separately. Readers get the newest row. A change
-is one transaction on a connection of its own, so readers do not wait for an import, and never see a part of it.
+An advisory has one row per feed, because feeds are distributed independently. Readers get the newest row. Every change
+runs in a single transaction on a dedicated connection, so readers neither wait for an import nor see a partial one.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any, Final
 import zstandard
 
 from controller.eventlog.disk import close_on_error
-from controller.features.advisories.feeds.states import feed_of
+from controller.features.advisories.feeds.states import feed_message
 from controller.features.advisories.osv.records import Advisory, read_advisory
 from souverix.internal.v1.feeds_pb2 import FeedState, PackedAdvisory
 from souverix.payloads.files import RESERVED_BYTES
@@ -28,10 +28,10 @@ from souverix.v1.advisory_feed_pb2 import Feed
 
 _log = logging.getLogger(__name__)
 
-#: SQLite's page cache during a change. Ids and names arrive in no order.
+#: SQLite page cache size for transactions. IDs and names are inserted in random order.
 CACHE_KIB: Final = 32 * 1024
 
-#: Bytes of records between two looks at the free space.
+#: The number of record bytes written between checks of the free disk space.
 CHECK_EVERY_BYTES: Final = 2**20
 
 _TABLES: Final = """
@@ -47,18 +47,18 @@ CREATE TABLE package (ecosystem TEXT, name TEXT, id TEXT, PRIMARY KEY (ecosystem
 CREATE TABLE alias (name TEXT, id TEXT, PRIMARY KEY (name, id)) WITHOUT ROWID;
 """
 
-_GIVEN: Final = "SELECT value FROM json_each(?)"
+_SELECT_JSON_VALUES: Final = "SELECT value FROM json_each(?)"
 
 
-def check_room(directory: Path, size_bytes: int) -> None:
-    """Raises `OSError` unless so many bytes leave enough of a disk for the event log."""
+def require_free_space(directory: Path, size_bytes: int) -> None:
+    """Raises `OSError` if writing `size_bytes` would use disk space that is reserved for the event log."""
     free_bytes = shutil.disk_usage(directory).free
     if size_bytes + RESERVED_BYTES > free_bytes:
-        raise OSError(f"only {free_bytes // 2**20} MiB are free: make room")
+        raise OSError(f"insufficient disk space: only {free_bytes // 2**20} MiB available")
 
 
-class Transaction:
-    """One view of the store, and the changes to it. The methods raise `sqlite3.Error` and `OSError`."""
+class FeedTransaction:
+    """A read or write transaction on the feed store. Methods can raise `sqlite3.Error` and `OSError`."""
 
     def __init__(self, db: sqlite3.Connection, closed: threading.Event, directory: Path) -> None:
         self._directory = directory
@@ -66,40 +66,47 @@ class Transaction:
         self._db = db
         self._closed = closed
         self._compressor = zstandard.ZstdCompressor(level=1, write_checksum=True)
-        #: Id of this store.
+        #: The store's unique ID.
         self.origin: str = db.execute("SELECT id FROM origin").fetchone()[0]
-        #: By ecosystem. Changes to them are stored with the advisories.
-        self.states = _states(db.execute("SELECT state FROM feed"))
-        #: Ids of the advisories that were put.
+        #: Feed states, keyed by ecosystem. Modifications are committed together with the advisories.
+        self.states = _parse_states(db.execute("SELECT state FROM feed"))
+        #: The IDs of the advisories written in this transaction.
         self.changed: set[str] = set()
 
     def state(self, ecosystem: str) -> FeedState:
-        """Returns the state of a feed, which may be new."""
+        """Returns a feed's state, creating it if necessary."""
         if ecosystem not in self.states:
             self.states[ecosystem] = FeedState(ecosystem=ecosystem)
         return self.states[ecosystem]
 
     def modified_ms(self, id_: str) -> dict[str, int]:
-        """Returns the `modified` of an advisory in each feed that has it."""
+        """Returns an advisory's modification time in each feed that contains it, keyed by ecosystem."""
         self._check_open()
         query = "SELECT ecosystem, modified_ms FROM advisory WHERE id = ?"
         return dict(self._db.execute(query, (id_,)))
 
     def content(self, ecosystem: str, id_: str) -> bytes:
-        """Returns a record that a feed has."""
+        """Returns an advisory's OSV record. The advisory must exist in the feed."""
         query = "SELECT content FROM advisory WHERE id = ? AND ecosystem = ?"
-        return _unpacked(
+        return _decompress(
             zstandard.ZstdDecompressor(), self._db.execute(query, (id_, ecosystem)).fetchone()[0]
         )
 
     def put(self, ecosystem: str, advisory: Advisory, packed: PackedAdvisory, is_new: bool) -> None:
-        """Adds an advisory to a feed, or replaces it. Its former names stay in the indexes; readers filter them."""
+        """Adds or replaces an advisory. Obsolete package and alias index rows remain, and readers filter them out.
+
+        Args:
+            ecosystem: The feed to write to.
+            advisory: The parsed record, used for indexing.
+            packed: The raw record, with its origin and import number.
+            is_new: Whether the feed does not contain the advisory yet.
+        """
         id_, content = advisory.id, self._compressor.compress(packed.content)
         self._written_bytes += len(content)
         if self._written_bytes > self._checked_bytes:
             self._checked_bytes = self._written_bytes + CHECK_EVERY_BYTES
-            # The journal is copied into the file at the end, and indexes are about as large as the rows.
-            check_room(self._directory, 2 * self._checked_bytes)
+            # The WAL is eventually copied into the database, and indexes are about as large as the rows.
+            require_free_space(self._directory, 2 * self._checked_bytes)
         row = (id_, ecosystem, advisory.modified_ms, packed.origin, packed.number, content)
         self._db.execute("INSERT OR REPLACE INTO advisory VALUES (?, ?, ?, ?, ?, ?)", row)
         packages = [(*key, id_) for key in advisory.entries]
@@ -110,7 +117,7 @@ class Transaction:
         self.changed.add(id_)
 
     def beyond(self, ecosystem: str, imports: Mapping[str, int]) -> Iterator[PackedAdvisory]:
-        """Yields the advisories of a feed that are not of some imports, in the same order at every replica."""
+        """Yields a feed's advisories that are newer than the version vector `imports`, in a deterministic order."""
         decompressor = zstandard.ZstdDecompressor()
         query = "SELECT DISTINCT origin FROM advisory WHERE ecosystem = ? ORDER BY origin"
         for (origin,) in self._db.execute(query, (ecosystem,)):
@@ -120,22 +127,24 @@ class Transaction:
                 (ecosystem, origin, imports.get(origin, 0)),
             ):
                 self._check_open()
-                content = _unpacked(decompressor, stored)
+                content = _decompress(decompressor, stored)
                 yield PackedAdvisory(origin=origin, number=number, content=content)
 
     def _check_open(self) -> None:
         if self._closed.is_set():
-            raise sqlite3.OperationalError("the replica stops")
+            raise sqlite3.OperationalError("the replica is shutting down")
 
 
 class FeedStore:
-    """The feeds in one file, which is made at the first use. Any thread may call the methods. They block, and raise
-    `sqlite3.Error` and `OSError`. Withdrawn advisories are returned like others.
+    """The feed database, which is created on first use.
+
+    Methods are thread-safe and blocking, and can raise `sqlite3.Error` and `OSError`. Results include withdrawn
+    advisories.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        #: Set once a read has met damage: what it is, and what to do. The rest of the file stays in use.
+        #: An error message with recovery steps, set once corruption is detected. Intact data is still served.
         self.damage = ""
         self._reading = threading.Lock()
         self._writing = threading.Lock()
@@ -150,65 +159,71 @@ class FeedStore:
                 self._db.close()
 
     def states(self) -> dict[str, FeedState]:
-        """Returns what is here of each feed, by ecosystem."""
-        return _states(self._rows("SELECT state FROM feed")) if self.path.exists() else {}
+        """Returns the state of each feed, keyed by ecosystem."""
+        return _parse_states(self._rows("SELECT state FROM feed")) if self.path.exists() else {}
 
     def feeds(self) -> dict[str, Feed]:
-        """Returns the feeds by ecosystem, without `old`."""
-        return {ecosystem: feed_of(state) for ecosystem, state in self.states().items()}
+        """Returns the feeds keyed by ecosystem, leaving `stale` unset."""
+        return {ecosystem: feed_message(state) for ecosystem, state in self.states().items()}
 
     def get(self, ids: Iterable[str]) -> list[Advisory]:
-        """Returns the advisories that have one of some ids as their own."""
-        return list(self._advisories(_GIVEN, json.dumps(list(ids))))
+        """Returns the advisories with the given IDs. Aliases are not matched."""
+        return list(self._advisories(_SELECT_JSON_VALUES, json.dumps(list(ids))))
 
     def of_packages(self, ecosystem: str, names: Iterable[str]) -> list[Advisory]:
-        """Returns the advisories about some packages, each once. The names are those of `PackageKey`."""
+        """Returns the distinct advisories for the given packages. Names must be normalized as in `PackageKey`."""
         keys = {(ecosystem, name) for name in names}
-        ids = f"SELECT id FROM package WHERE ecosystem = ? AND name IN ({_GIVEN})"  # noqa: S608 constants
-        found = self._advisories(ids, ecosystem, json.dumps([name for _, name in keys]))
-        return [each for each in found if not keys.isdisjoint(each.entries)]
+        id_query = f"SELECT id FROM package WHERE ecosystem = ? AND name IN ({_SELECT_JSON_VALUES})"  # noqa: S608 constants
+        candidates = self._advisories(id_query, ecosystem, json.dumps([name for _, name in keys]))
+        return [advisory for advisory in candidates if not keys.isdisjoint(advisory.entries)]
 
     def named(self, ids: Iterable[str]) -> list[Advisory]:
-        """Returns the advisories that have one of some ids among `Advisory.ids`. Case does not count."""
-        names = {each.upper() for each in ids}
-        query = f"SELECT id FROM alias WHERE name IN ({_GIVEN})"  # noqa: S608 constants
-        found = self._advisories(query, json.dumps(list(names)))
-        return [each for each in found if not names.isdisjoint(map(str.upper, each.ids))]
+        """Returns the advisories whose ID, aliases or upstream IDs match any of `ids`, ignoring case."""
+        names = {id_.upper() for id_ in ids}
+        query = f"SELECT id FROM alias WHERE name IN ({_SELECT_JSON_VALUES})"  # noqa: S608 constants
+        candidates = self._advisories(query, json.dumps(list(names)))
+        return [
+            advisory
+            for advisory in candidates
+            if not names.isdisjoint(map(str.upper, advisory.ids))
+        ]
 
     @contextmanager
-    def snapshot(self) -> Iterator[Transaction]:
-        """Yields a view that no change affects."""
+    def snapshot(self) -> Iterator[FeedTransaction]:
+        """Yields a read transaction that is isolated from concurrent writes."""
         with self._noting_damage(), closing(self._begin("BEGIN")) as db:
-            yield Transaction(db, self._closed, self.path.parent)
+            yield FeedTransaction(db, self._closed, self.path.parent)
 
     @contextmanager
-    def changing(self) -> Iterator[Transaction]:
-        """Yields a change. It is durable after the block, and an exception takes all of it back."""
+    def changing(self) -> Iterator[FeedTransaction]:
+        """Yields a write transaction, which commits durably on exit and rolls back on an exception."""
         with self._writing, self._noting_damage(), closing(self._begin("BEGIN IMMEDIATE")) as db:
-            change = Transaction(db, self._closed, self.path.parent)
-            yield change
-            rows = [(name, state.SerializeToString()) for name, state in change.states.items()]
+            transaction = FeedTransaction(db, self._closed, self.path.parent)
+            yield transaction
+            rows = [(name, state.SerializeToString()) for name, state in transaction.states.items()]
             db.executemany("INSERT OR REPLACE INTO feed VALUES (?, ?)", rows)
             db.commit()
 
-    def _advisories(self, ids: str, *values: str) -> Iterator[Advisory]:
-        """Yields the newest advisories of the ids that a query of this module selects."""
-        query = f"SELECT content, max(modified_ms) FROM advisory WHERE id IN ({ids}) GROUP BY id"  # noqa: S608
+    def _advisories(self, id_query: str, *values: str) -> Iterator[Advisory]:
+        """Yields the newest version of each advisory selected by `id_query`, which must be trusted SQL."""
+        query = (
+            f"SELECT content, max(modified_ms) FROM advisory WHERE id IN ({id_query}) GROUP BY id"  # noqa: S608
+        )
         decompressor = zstandard.ZstdDecompressor()
         with self._noting_damage():
             for content, _ in self._rows(query, *values):
-                yield read_advisory(_unpacked(decompressor, content))
+                yield read_advisory(_decompress(decompressor, content))
 
     @contextmanager
     def _noting_damage(self) -> Iterator[None]:
         try:
             yield
         except sqlite3.DatabaseError as error:
-            # Its subclasses stand for other failures, such as a full disk.
+            # Subclasses of `DatabaseError` indicate other failures, such as a full disk.
             if type(error) is sqlite3.DatabaseError:
                 self.damage = (
-                    f"it is damaged ({error}); stop this replica, delete {self.path.name}* in its data_dir, start it, "
-                    "and import your own files again"
+                    f"the database is corrupt ({error}); stop this replica, delete {self.path.name}* "
+                    "from its data_dir, restart it, and repeat any manual imports"
                 )
             raise
 
@@ -222,15 +237,13 @@ class FeedStore:
         with close_on_error(sqlite3.connect(self.path)) as db:
             db.execute("PRAGMA synchronous = FULL")
             db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
-            db.execute(
-                "PRAGMA journal_size_limit = 0"
-            )  # The journal of an import is as large as it.
+            db.execute("PRAGMA journal_size_limit = 0")  # The WAL grows as large as the import.
             db.execute(statement)
         return db
 
     def _opened(self) -> sqlite3.Connection:
         if self._closed.is_set():
-            raise sqlite3.OperationalError("the replica stops")
+            raise sqlite3.OperationalError("the replica is shutting down")
         if self._db is None:
             try:
                 self._db = self._open()
@@ -253,13 +266,13 @@ class FeedStore:
         return db
 
 
-def _unpacked(decompressor: zstandard.ZstdDecompressor, stored: bytes) -> bytes:
+def _decompress(decompressor: zstandard.ZstdDecompressor, stored: bytes) -> bytes:
     try:
         return decompressor.decompress(stored)
     except zstandard.ZstdError as error:
         raise sqlite3.DatabaseError(str(error)) from error
 
 
-def _states(rows: Iterable[tuple[bytes]]) -> dict[str, FeedState]:
+def _parse_states(rows: Iterable[tuple[bytes]]) -> dict[str, FeedState]:
     states = [FeedState.FromString(state) for (state,) in rows]
-    return {each.ecosystem: each for each in sorted(states, key=lambda each: each.ecosystem)}
+    return {state.ecosystem: state for state in sorted(states, key=lambda state: state.ecosystem)}

@@ -1,1 +1,1 @@
-"""What follows from findings: attention items with the command that fixes them, plans, and the severity limit."""
+"""Acts on vulnerability findings: raises attention items, annotates plans and enforces severity limits."""

@@ -1,4 +1,4 @@
-"""Chooses the `souverixctl` command that brings a fixed version to affected nodes."""
+"""Chooses the `souverixctl` command that deploys a fixed version to affected nodes."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from federation.state.state import FederationState
 from souverix.versions import is_downgrade
 
 #: Maximum length of a zone patch's ID, leaving space for a numeric suffix within 63 characters.
-MAX_STEM: Final = 56
+MAX_ID_PREFIX_LENGTH: Final = 56
 
-#: The strategy for a policy that has none. Unstaged, the fix would reach all nodes at once, or none without drift
-#: correction.
+#: The rollout strategy suggested for a policy that has none. Without a strategy, the fix would reach all nodes
+#: simultaneously, or no nodes if drift correction is off.
 _STRATEGY: Final = ("--wave", "10%")
 
 #: Arguments of `souverixctl`.
@@ -58,7 +58,7 @@ class Fix(NamedTuple):
 
 
 class FixCommands:
-    """Chooses commands for the users of the controller of the domain `home`. Caches reads, so use one per pass."""
+    """Chooses fix commands to run against the controller of domain `home`. Caches reads, so create one per pass."""
 
     def __init__(self, state: FederationState, supply_policy: AdmissionPolicy, home: str) -> None:
         self._state, self._supply_policy, self._home = state, supply_policy, home
@@ -82,7 +82,9 @@ class FixCommands:
     def _command_for_node(self, fix: Fix, node: str) -> Command:
         effective = self._effective(fix.domain, node)
         source = effective.decided_by.get(str(GovernedField("target_version", fix.component)))
-        policy = next((each for each in effective.policies if each.name == source), None)
+        policy = next(
+            (candidate for candidate in effective.policies if candidate.name == source), None
+        )
         is_desired = fix.is_declared_in(effective.desired)
         if is_desired and not (policy and policy.spec.HasField("strategy")):
             return "command", "apply-desired", node
@@ -116,7 +118,7 @@ class FixCommands:
             is_weaker = policy.domain != fix.domain and not policy.spec.enforced
             if is_weaker and is_downgrade(fix.version_in(policy.spec), fix.version):
                 node_tags = tags.union(policy.spec.tags)
-                selected = [each for each in policies if node_tags.issuperset(each.spec.tags)]
+                selected = [other for other in policies if node_tags.issuperset(other.spec.tags)]
                 if merge_policies(selected).decided_by.get(str(field)) == policy.name:
                     return True
         return False
@@ -132,7 +134,9 @@ class FixCommands:
                 priority = min(priority, spec.priority - 1)
         if self._could_downgrade(fix, tags):
             return None
-        stem = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[:MAX_STEM].rstrip("-")
+        stem = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[
+            :MAX_ID_PREFIX_LENGTH
+        ].rstrip("-")
         id_, numbers = stem, itertools.count(2)
         while exists(self._state, fix.domain, f"policies/{id_}"):
             id_ = f"{stem}-{next(numbers)}"

@@ -1,4 +1,4 @@
-"""Keeps the attention items of vulnerabilities current, on leader and standby. Without a feed it only waits."""
+"""Keeps vulnerability attention items up to date on every replica. Idle until a feed exists."""
 
 from __future__ import annotations
 
@@ -9,11 +9,16 @@ from collections.abc import Hashable, Iterator
 from typing import Any, Final
 
 from controller.features.advisories.feeds.live import LiveFeeds
-from controller.features.advisories.fixes.offers import MAX_IN_ITEM, Offer, Offers
-from controller.features.advisories.fixes.releases import Find, listed
-from controller.features.advisories.fixes.selection import OTHERS, Affected, Others, Selection
+from controller.features.advisories.fixes.offers import MAX_IN_ITEM, FixFinder, FixSuggestion
+from controller.features.advisories.fixes.releases import FindingsLoader, format_list
+from controller.features.advisories.fixes.selection import (
+    OVERFLOW_SUBJECT,
+    AffectedNodes,
+    OverflowSummary,
+    VulnerabilitySelection,
+)
 from controller.features.advisories.matching.live import LiveMatches
-from controller.features.advisories.osv.severity import Level
+from controller.features.advisories.osv.severity import SeverityLevel
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import VulnerabilityItem, VulnerabilitySignal
 from controller.fleet.revisions.history import REVISION_ASPECTS
@@ -26,131 +31,141 @@ from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
 from souverix.formatting import counted
 
-#: Seconds between two looks for changes.
+#: Interval between checks for changes, in seconds.
 POLL_S: Final = 1.0
 
-#: After a pass, this many times its duration is left to other work, but at most a minute.
-REST_FACTOR: Final = 9
-MAX_REST_S: Final = 60.0
+#: After a pass, pause for this multiple of its duration, up to a maximum, to leave CPU time for other work.
+PAUSE_FACTOR: Final = 9
+MAX_PAUSE_S: Final = 60.0
 
-#: What nobody has rated may be severe: Go and AlmaLinux rate nothing.
+#: Unrated vulnerabilities may be severe: the Go and AlmaLinux feeds have no ratings at all.
 _SEVERITIES: Final = {
-    Level.CRITICAL: Severity.CRITICAL,
-    Level.HIGH: Severity.HIGH,
-    Level.MEDIUM: Severity.MEDIUM,
-    Level.UNKNOWN: Severity.MEDIUM,
-    Level.LOW: Severity.LOW,
+    SeverityLevel.CRITICAL: Severity.CRITICAL,
+    SeverityLevel.HIGH: Severity.HIGH,
+    SeverityLevel.MEDIUM: Severity.MEDIUM,
+    SeverityLevel.UNKNOWN: Severity.MEDIUM,
+    SeverityLevel.LOW: Severity.LOW,
 }
 
-#: Aspects that decide what is offered.
-_OF_OFFERS: Final[tuple[Aspect[Any], ...]] = (
+#: The aspects that affect which fix is suggested.
+_SUGGESTION_ASPECTS: Final[tuple[Aspect[Any], ...]] = (
     aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.SUPPLY_POLICY, aspects.EXISTENCE,
     aspects.AUTHORITY, aspects.DESIRED_STATE, aspects.NODE_SPEC, *REVISION_ASPECTS,
 )  # fmt: skip
 
 _WITHOUT_FEED: Final = VulnerabilitySignal((), lambda _domain, _subject: True)
 
-#: The only key of the queue.
-_ITEMS: Final = "items"
+#: The work queue's only key.
+_QUEUE_KEY: Final = "items"
 
 
 class VulnerabilityItems:
-    """The items of one replica. `run` must be running."""
+    """Computes a replica's vulnerability attention items. Requires a task that executes `run`."""
 
     def __init__(
-        self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, find: Find
+        self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, find: FindingsLoader
     ) -> None:
         self._replica, self._feeds, self._matches, self._find = replica, feeds, matches, find
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
-        self._selection: Selection | None = None
-        #: What the selection and the offers rest on. `_commits` counts the commits that concern offers.
+        self._selection: VulnerabilitySelection | None = None
+        #: The input revisions of the current selection and fix suggestions. `_commits` counts the commits that can
+        #: affect suggestions.
         self._selected: Hashable = None
         self._offered: Hashable = None
         self._commits = 0
         self._signal = _WITHOUT_FEED._replace(items=None)
 
     def signals(self) -> Iterator[VulnerabilitySignal]:
-        """Yields the result of the last pass. Without a feed, as after a restore, no item is known to have ended."""
+        """Yields the result of the last pass. If there is no feed, as after a restore, no item is marked resolved."""
         has_no_feed = self._feeds.loaded.is_set() and not self._feeds.current
         yield _WITHOUT_FEED if has_no_feed else self._signal
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Refreshes the items periodically until cancelled."""
         await self._replica.replayed()
         await self._feeds.loaded.wait()
         has_changed = asyncio.Event()
         with self._feeds.listen(lambda _: has_changed.set()):
             if not self._feeds.current:
                 await has_changed.wait()
-        self._queue.add(_ITEMS)
+        self._queue.add(_QUEUE_KEY)
         with self._replica.changes.listen(self._on_commit):
             while True:
                 for key in self._queue.due():
                     with self._queue.attempt(key):
-                        began_s = time.monotonic()
+                        start_s = time.monotonic()
                         await self._refresh()
-                        rest_s = min(REST_FACTOR * (time.monotonic() - began_s), MAX_REST_S)
-                        self._queue.done(key, max(POLL_S, rest_s))
+                        pause_s = min(PAUSE_FACTOR * (time.monotonic() - start_s), MAX_PAUSE_S)
+                        self._queue.done(key, max(POLL_S, pause_s))
                 await self._queue.wait()
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        self._commits += bool(applied.of(*_OF_OFFERS))
+        self._commits += bool(applied.of(*_SUGGESTION_ASPECTS))
 
     async def _refresh(self) -> None:
         state, revision = self._replica.state, await self._matches.revision()
         if self._selection is None or revision != self._selected:
             survey = await self._matches.of_domains(state.authority.records)
-            if not survey.feeds:  # The first pass of matching has not ended.
+            if not survey.feeds:  # The first matching pass has not finished.
                 return
-            self._selection = await asyncio.to_thread(Selection, survey, self._selection)
+            self._selection = await asyncio.to_thread(
+                VulnerabilitySelection, survey, self._selection
+            )
             self._selected = revision
         if (inputs := (revision, self._commits)) == self._offered:
             return
         home, columns = self._replica.config.controller.domain, self._replica.nodes.columns
-        offers = Offers(state, home, self._find, columns.ids.id_of, wall_clock_ms())
-        items = [_item_of_others(*each) for each in self._selection.others.items()]
-        for each in self._selection.affected:
-            has_offer = each.component and each.is_known
-            items.append(_item_of(each, await offers.of(each) if has_offer else Offer("")))
+        fix_finder = FixFinder(state, home, self._find, columns.ids.id_of, wall_clock_ms())
+        items = [_build_overflow_item(*entry) for entry in self._selection.others.items()]
+        for affected in self._selection.affected:
+            can_suggest_fix = affected.component and affected.is_known
+            items.append(
+                _build_item(
+                    affected,
+                    await fix_finder.of(affected) if can_suggest_fix else FixSuggestion(""),
+                )
+            )
             await asyncio.sleep(0)
         self._signal = VulnerabilitySignal(items, self._selection.may_exist)
-        self._offered = None if offers.lacks_sboms else inputs
+        self._offered = None if fix_finder.lacks_sboms else inputs
 
 
-def _item_of(affected: Affected, offer: Offer) -> VulnerabilityItem:
-    (level, score), nodes = affected.severity, len(affected.rows)
+def _build_item(affected: AffectedNodes, suggestion: FixSuggestion) -> VulnerabilityItem:
+    (level, score), node_count = affected.severity, len(affected.rows)
     packages = sorted(
-        f"{has.package.name} {has.version} (fixed in {fixed})" for has, fixed in affected.packages
+        f"{installed.package.name} {installed.version} (fixed in {fixed})"
+        for installed, fixed in affected.packages
     )
     parts = (
         f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",
-        f"{listed(packages, MAX_IN_ITEM)} on {counted(nodes, 'node')}",
-        offer.text
+        f"{format_list(packages, MAX_IN_ITEM)} on {counted(node_count, 'node')}",
+        suggestion.text
         if affected.is_known
-        else "it is not known whether what is installed there now has it",
+        else "cannot determine whether the currently installed version is affected",
     )
-    search = ["get", "affected-nodes", affected.vulnerability, "--domain", affected.domain]
+    search_command = ["get", "affected-nodes", affected.vulnerability, "--domain", affected.domain]
     if not affected.is_known:
-        search.append("--unknown")
-    place = f"in {affected.component}" if affected.component else "on hosts"
+        search_command.append("--unknown")
+    location = f"in {affected.component}" if affected.component else "on hosts"
     return VulnerabilityItem(
         affected.domain,
         affected.subject,
-        f"{affected.vulnerability} {place}",
+        f"{affected.vulnerability} {location}",
         _SEVERITIES[level],
         "; ".join(filter(None, parts)),
-        shlex.join(("souverixctl", *(offer.command or search))),
-        nodes,
+        shlex.join(("souverixctl", *(suggestion.command or search_command))),
+        node_count,
     )
 
 
-def _item_of_others(domain: str, others: Others) -> VulnerabilityItem:
+def _build_overflow_item(domain: str, others: OverflowSummary) -> VulnerabilityItem:
     return VulnerabilityItem(
         domain,
-        OTHERS,
+        OVERFLOW_SUBJECT,
         "more vulnerabilities",
         _SEVERITIES[others.worst],
-        f"{others.number} more with a fix, but without an item; the worst has severity {others.worst.name.lower()}",
+        f"fixable vulnerabilities not listed individually: {others.number} (highest severity: "
+        f"{others.worst.name.lower()})",
         f"souverixctl get vulnerabilities --domain {domain}",
     )

@@ -1,4 +1,4 @@
-"""Reviews single releases: what an update fixes and brings, and whether a severity limit refuses one."""
+"""Reports which vulnerabilities an update fixes or introduces, and checks releases against severity limits."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from typing import Final
 import grpc
 
 from controller.errors.exceptions import ServiceError
-from controller.features.advisories.feeds.distribution import Distribution
+from controller.features.advisories.feeds.distribution import FeedDistributor
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.matcher import OTHER_ORIGINS
-from controller.features.advisories.matching.matches import Matched
+from controller.features.advisories.matching.matches import MatchedVulnerability
 from controller.features.advisories.matching.messages import SEVERITIES
 from controller.features.advisories.matching.survey import Survey
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
-from controller.features.advisories.osv.evaluation import Status
+from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.fleet.desired.release_review import ReleaseChange, ReviewedRelease
 from controller.sync.content.stored_sboms import DeclaredSbom
@@ -26,36 +26,44 @@ from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, plan_pb2
 
-#: Most vulnerabilities that a list or a refusal names, and most reasons in a plan. People do not read more.
-MAX_NAMED: Final = 10
+#: Maximum number of vulnerabilities in a list or error message, and of reasons in a plan, to keep output readable.
+MAX_LISTED: Final = 10
 MAX_REASONS: Final = 8
 
-#: Seconds for which a write waits for an SBOM and its feeds. A slow link must not stop a zone.
-FETCH_S = 5.0
+#: How long a write waits for an SBOM and its feeds, in seconds. A slow link must not block a zone's writes.
+FETCH_TIMEOUT_S = 5.0
 
-#: Seconds without such waits after one in vain. One call can review many releases.
-SLOW_S: Final = 60.0
+#: How long to skip fetching after a timeout, in seconds. A single request can review many releases.
+FETCH_COOLDOWN_S: Final = 60.0
 
 _LEVELS: Final = {severity: level for level, severity in SEVERITIES.items()}
 
 
 class ReleaseFindings:
-    """The vulnerabilities of one release. Making it blocks."""
+    """The vulnerabilities of one release. The constructor blocks."""
 
     def __init__(self, survey: Survey) -> None:
-        found = survey.vulnerabilities()
+        vulnerabilities = survey.vulnerabilities()
         self.survey = survey
-        #: By id, worst first. Suppressed ones are left out.
-        self.affected = {each.id: each for each in found if each.status is Status.AFFECTED}
-        self.undecided = [each.id for each in found if each.status is Status.UNKNOWN]
-        self.gaps = [each.reason for each in survey.gaps()]
+        #: Keyed by ID, most severe first. Excludes suppressed vulnerabilities.
+        self.affected = {
+            matched.id: matched
+            for matched in vulnerabilities
+            if matched.status is MatchStatus.AFFECTED
+        }
+        self.undecided = [
+            matched.id for matched in vulnerabilities if matched.status is MatchStatus.UNKNOWN
+        ]
+        self.gaps = [gap.reason for gap in survey.gaps()]
         self.is_unread = bool(survey.unread())
-        #: False: no suppression concerns it, so it is the same in all domains.
-        self.depends_on_domain = any(survey.suppressions.mentions(each.ids) for each in found)
+        #: Whether a suppression may apply. If not, the findings are the same in all domains.
+        self.depends_on_domain = any(
+            survey.suppressions.mentions(matched.ids) for matched in vulnerabilities
+        )
         self._exposures: dict[str, int] = {}
 
     async def exposure(self, id_: str) -> int:
-        """Returns the worst `Exposure` of its platforms to a vulnerability, in the ecosystems of its advisories."""
+        """Returns the release's worst `Exposure` to a vulnerability across all of its platforms."""
         if id_ in self.affected:
             return artifact_pb2.EXPOSURE_AFFECTED
         if id_ not in self._exposures:
@@ -63,57 +71,66 @@ class ReleaseFindings:
         return self._exposures[id_]
 
     def _exposure(self, id_: str) -> int:
-        """An image has packages of several ecosystems. A missing feed of another one is a gap, but hides no fix.
+        """Computes the exposure, considering only the ecosystems in the vulnerability's advisories.
 
-        Distributions count as one here: an image on another base may have the same package with the same flaw.
+        An image has packages from several ecosystems, and a missing feed for an unrelated ecosystem must not hide a
+        fix. All Linux distributions are treated as one ecosystem, because a different base image may contain the same
+        vulnerable package.
         """
-        named, matches = self.survey.look_up(id_), self.survey.matches
-        families = {_family_of(key.ecosystem) for key in named.packages}
+        lookup, matches = self.survey.look_up(id_), self.survey.matches
+        families = {_ecosystem_family(key.ecosystem) for key in lookup.packages}
         origins = {
-            key: each
-            for key, each in matches.origins.items()
-            if _family_of(key.ecosystem) in families or key == OTHER_ORIGINS
+            key: documents
+            for key, documents in matches.origins.items()
+            if _ecosystem_family(key.ecosystem) in families or key == OTHER_ORIGINS
         }
         return replace(self.survey, matches=replace(matches, origins=origins)).exposure(id_)
 
 
-def _family_of(ecosystem: str) -> str:
-    """Returns the ecosystem of a language, or one name for all distributions, including those that OSV lacks."""
-    known = ECOSYSTEMS.get(ecosystem)
-    return ecosystem if known and known.type not in DISTRIBUTION_TYPES else "distributions"
+def _ecosystem_family(ecosystem: str) -> str:
+    """Returns a language ecosystem unchanged, and "distributions" for any distribution, even one unknown to OSV."""
+    definition = ECOSYSTEMS.get(ecosystem)
+    return (
+        ecosystem if definition and definition.type not in DISTRIBUTION_TYPES else "distributions"
+    )
 
 
-Find = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]
+FindingsLoader = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]
 
 
-async def why_above_limit(state: FederationState, release: ReviewedRelease, find: Find) -> str:
-    """Returns which severity limit along its domain's path a release exceeds, for people; empty if none.
+async def find_severity_violation(
+    state: FederationState, release: ReviewedRelease, find: FindingsLoader
+) -> str:
+    """Describes the first severity limit that a release exceeds, or returns an empty string.
 
-    What is suppressed in the domain of a limit counts. So a zone cannot lift the limit of a domain above.
+    The limits of the release's domain and all ancestors apply. Each limit is evaluated with the suppressions of the
+    domain that set it, so a zone cannot use its own suppressions to bypass an ancestor's limit.
     """
     for domain in state.authority.path_of(release.domain) or (release.domain,):
         policy = SUPPLY_POLICY.read(state, domain, f"domains/{domain}")
         if policy is None or not (limit := _LEVELS.get(policy.severity_limit)):
             continue
         affected = (await find(release._replace(domain=domain))).affected.values()
-        levels = ((each.id, each.severity.level) for each in affected)
-        if above := [f"{id_} ({level.name.lower()})" for id_, level in levels if level > limit]:
+        levels = ((matched.id, matched.severity.level) for matched in affected)
+        if violations := [
+            f"{id_} ({level.name.lower()})" for id_, level in levels if level > limit
+        ]:
             spec = release.spec
             return (
-                f"{spec.component} {spec.version} has {listed(above)}, and the severity limit of domain {domain} is "
-                f"{limit.name.lower()}"
+                f"{spec.component} {spec.version} is affected by {format_list(violations)}, but the severity "
+                f"limit of domain {domain} is {limit.name.lower()}"
             )
     return ""
 
 
-class Reviewer:
-    """The `ReleaseReview` of one replica."""
+class ReleaseReviewer:
+    """Implements `ReleaseReview` using the replica's advisory matches."""
 
     def __init__(
-        self, state: FederationState, matches: LiveMatches, distribution: Distribution
+        self, state: FederationState, matches: LiveMatches, distribution: FeedDistributor
     ) -> None:
         self._state, self._matches, self._distribution = state, matches, distribution
-        #: Until when no review waits for a link, in monotonic seconds.
+        #: The monotonic time until which reviews skip fetching from peers.
         self._slow_until_s = 0.0
 
     async def findings(self, release: ReviewedRelease) -> ReleaseFindings:
@@ -122,18 +139,18 @@ class Reviewer:
         return await asyncio.to_thread(ReleaseFindings, survey)
 
     async def why_refused(self, release: ReviewedRelease) -> str:
-        """See `ReleaseReview.why_refused`. Raises `ServiceError` while the release is not matched yet."""
-        return await why_above_limit(self._state, release, self._current_findings)
+        """See `ReleaseReview.rejection_reason`. Raises `ServiceError` if the release has not been matched yet."""
+        return await find_severity_violation(self._state, release, self._current_findings)
 
     async def _fetch_for(self, release: ReviewedRelease) -> None:
-        """A zone has neither SBOM nor feed for a release that it has never run. That must not lift the limit."""
+        """Fetches a release's SBOMs and feeds, so that the limit also applies to releases that a zone has never run."""
         spec, owner = release.spec, release.artifact.split("/")[1]
-        named = (spec.sbom, *(each.sbom for each in spec.platforms))
-        sboms = {DeclaredSbom.of(owner, each) for each in named if each.digest}
+        references = (spec.sbom, *(content.sbom for content in spec.platforms))
+        sboms = {DeclaredSbom.of(owner, reference) for reference in references if reference.digest}
         try:
-            await asyncio.wait_for(self._distribution.fetch_for(sboms), FETCH_S)
+            await asyncio.wait_for(self._distribution.fetch_for(sboms), FETCH_TIMEOUT_S)
         except TimeoutError:
-            self._slow_until_s = time.monotonic() + SLOW_S
+            self._slow_until_s = time.monotonic() + FETCH_COOLDOWN_S
 
     async def _current_findings(self, release: ReviewedRelease) -> ReleaseFindings:
         if time.monotonic() >= self._slow_until_s:
@@ -145,67 +162,87 @@ class Reviewer:
                 "advisories are still being matched; retry later",
             )
             if stores is not None and stores.feeds.damage:
-                cause = f"the store of advisories cannot be read: {stores.feeds.damage}"
+                cause = f"failed to read the advisory store: {stores.feeds.damage}"
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "OVERLOADED",
-                f"domain {release.domain} has a severity limit, and {cause}",
+                f"cannot check the severity limit of domain {release.domain}: {cause}",
             )
         return findings
 
     async def compare(self, change: ReleaseChange) -> plan_pb2.VulnerabilityChange:
         """See `ReleaseReview.compare`."""
-        if await self._matches.revision() is None:  # Without names, a plan says this only once.
-            return plan_pb2.VulnerabilityChange(
-                unknown=["this controller has no feed of advisories"]
-            )
+        # Omit the component and versions, so that a plan shows this message only once.
+        if await self._matches.revision() is None:
+            return plan_pb2.VulnerabilityChange(unknown=["this controller has no advisory feeds"])
         component, before, after, *_ = change
         result = plan_pb2.VulnerabilityChange(
             component=component, from_version=before, to_version=after
         )
-        old, new = [await self.findings(e) if e else None for e in (change.old, change.new)]
-        had, has = (each.affected if each else {} for each in (old, new))
+        old, new = [
+            await self.findings(release) if release else None
+            for release in (change.old, change.new)
+        ]
+        old_affected, new_affected = (
+            findings.affected if findings else {} for findings in (old, new)
+        )
         fixed, unknown, suppressed = [], [], []
-        for id_, matched in had.items():
+        for id_, matched in old_affected.items():
             exposure = await new.exposure(id_) if new else None
             if exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED:
                 fixed.append(matched)
             elif exposure == artifact_pb2.EXPOSURE_SUPPRESSED:
                 suppressed.append(id_)
-            elif id_ not in has:
+            elif id_ not in new_affected:
                 unknown.append(id_)
-        _fill(result.fixed, fixed)
-        _fill(result.introduced, [each for id_, each in has.items() if id_ not in had])
-        _fill(result.remaining, [each for id_, each in has.items() if id_ in had])
+        _fill_sample(result.fixed, fixed)
+        _fill_sample(
+            result.introduced,
+            [
+                vulnerability
+                for id_, vulnerability in new_affected.items()
+                if id_ not in old_affected
+            ],
+        )
+        _fill_sample(
+            result.remaining,
+            [vulnerability for id_, vulnerability in new_affected.items() if id_ in old_affected],
+        )
         unknown += new.undecided if new else ()
-        reasons = [f"whether version {after} has {listed(unknown)}"] if unknown else []
+        reasons = (
+            [f"whether version {after} is affected by {format_list(unknown)}"] if unknown else []
+        )
         if suppressed:
             reasons.append(
-                f"version {after}: suppressed, but not known to be fixed: {listed(suppressed)}"
+                f"version {after}: suppressed, but not known to be fixed: {format_list(suppressed)}"
             )
         reasons += [f"version {after}: {gap}" for gap in (new.gaps if new else ["no artifact"])]
         if before:
-            gaps = old.gaps if old else ["the nodes have measured no declared release"]
+            gaps = old.gaps if old else ["the nodes' measurements match no registered release"]
             reasons += [f"version {before}: {gap}" for gap in gaps]
-        surveys = [each.survey for each in (old, new) if each]
-        if not all(each.is_current for each in surveys):
+        surveys = [findings.survey for findings in (old, new) if findings]
+        if not all(survey.is_current for survey in surveys):
             reasons.insert(0, "newer advisories are still being matched")
         result.unknown.extend(reasons[:MAX_REASONS])
-        feeds = (feed for each in surveys for feed in each.feeds if feed.HasField("content_time"))
+        feeds = (
+            feed for survey in surveys for feed in survey.feeds if feed.HasField("content_time")
+        )
         if times_ms := [feed.content_time.ToMilliseconds() for feed in feeds]:
             result.feed_time.FromMilliseconds(min(times_ms))
         return result
 
 
-def listed(names: Iterable[str], limit: int = MAX_NAMED) -> str:
-    """Names the first of some names, each once, and counts the others."""
+def format_list(names: Iterable[str], limit: int = MAX_LISTED) -> str:
+    """Joins up to `limit` distinct names and counts the rest, as in "a, b and 3 more"."""
     distinct = list(dict.fromkeys(names))
     more = f" and {len(distinct) - limit} more" if len(distinct) > limit else ""
     return ", ".join(distinct[:limit]) + more
 
 
-def _fill(sample: plan_pb2.VulnerabilitySample, vulnerabilities: Sequence[Matched]) -> None:
+def _fill_sample(
+    sample: plan_pb2.VulnerabilitySample, vulnerabilities: Sequence[MatchedVulnerability]
+) -> None:
     if vulnerabilities:
         sample.count = len(vulnerabilities)
-    for each in vulnerabilities[:MAX_NAMED]:
-        sample.worst.add(id=each.id, severity=SEVERITIES[each.severity.level])
+    for matched in vulnerabilities[:MAX_LISTED]:
+        sample.worst.add(id=matched.id, severity=SEVERITIES[matched.severity.level])

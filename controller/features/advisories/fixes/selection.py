@@ -1,4 +1,11 @@
-"""Selects the vulnerabilities that get attention items: the worst of each domain. All functions block."""
+"""Selects each domain's most severe vulnerabilities for attention items. All functions block.
+
+Invariant: an item is not reported as resolved merely because data is missing or more severe items displaced it.
+
+For example, a domain with 23 fixable vulnerabilities gets 20 individual items and one overflow item for the other
+three. If the affected nodes then upgrade to a release without an SBOM, the individual items remain, with `is_known` set
+to False, until an SBOM, a suppression or a corrected advisory clears them. This design is specific to Souverix.
+"""
 
 from __future__ import annotations
 
@@ -11,92 +18,96 @@ from urllib.parse import quote
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.advisories.matching.matches import WORST_FIRST, Matched
-from controller.features.advisories.matching.postings import Numbers
-from controller.features.advisories.matching.survey import Finding, Survey
-from controller.features.advisories.osv.evaluation import Status
-from controller.features.advisories.osv.severity import Level, Severity
+from controller.features.advisories.matching.matches import WORST_FIRST, MatchedVulnerability
+from controller.features.advisories.matching.postings import IntArray
+from controller.features.advisories.matching.survey import Survey, VulnerabilityFinding
+from controller.features.advisories.osv.evaluation import MatchStatus
+from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.sbom import Component
 
-#: Most items of single vulnerabilities in a domain. One old host has hundreds, and would hide all other kinds.
+#: Maximum number of individual items per domain. One outdated host can have hundreds of vulnerabilities, which would
+#: crowd out all other attention items.
 MAX_ITEMS: Final = 20
 
-#: The subject of the item for all others.
-OTHERS: Final = "vulnerabilities/others"
+#: The subject of the overflow item, which summarizes the remaining vulnerabilities.
+OVERFLOW_SUBJECT: Final = "vulnerabilities/others"
 
-#: Ranks that one level takes, and the rank of what a domain does not have.
+#: The number of ranks per severity level, and the rank of a vulnerability that is absent from a domain.
 _RANKS_PER_LEVEL: Final = 256
 _ABSENT: Final = _RANKS_PER_LEVEL * len(WORST_FIRST)
 
 
-class Affected(NamedTuple):
+class AffectedNodes(NamedTuple):
     """The nodes of one domain that have a vulnerability in one component."""
 
     domain: str
     vulnerability: str
-    #: Empty: their hosts.
+    #: Empty if the vulnerability is in the host OS.
     component: str
-    severity: Severity
-    rows: Numbers
-    #: The versions of the component that have it.
+    severity: SeverityRating
+    rows: IntArray
+    #: The affected versions of the component.
     versions: frozenset[str]
-    #: Each installed package, and its fixed version.
+    #: Pairs of installed package and fixed version.
     packages: frozenset[tuple[Component, str]]
-    #: False: they had it, and it is not known what they have now.
+    #: False if the nodes were affected earlier and their current status is unknown.
     is_known: bool = True
 
     @property
     def subject(self) -> str:
-        """The subject of its item."""
-        return subject_of(self.vulnerability, self.component)
+        """The subject of the corresponding attention item."""
+        return item_subject(self.vulnerability, self.component)
 
 
-class Others(NamedTuple):
-    """The vulnerabilities of a domain beyond `MAX_ITEMS`. One in two components counts twice."""
+class OverflowSummary(NamedTuple):
+    """Summarizes a domain's vulnerabilities beyond `MAX_ITEMS`, counted once per affected component."""
 
     number: int
-    worst: Level
+    worst: SeverityLevel
 
 
-def subject_of(vulnerability: str, component: str) -> str:
-    """Returns the subject of an item."""
-    place = f"components/{component}" if component else "hosts"
-    return f"vulnerabilities/{quote(vulnerability, safe=':')}/{place}"
+def item_subject(vulnerability: str, component: str) -> str:
+    """Returns the attention item subject for a vulnerability in a component, or on hosts if `component` is empty."""
+    location = f"components/{component}" if component else "hosts"
+    return f"vulnerabilities/{quote(vulnerability, safe=':')}/{location}"
 
 
-def needs_attention(matched: Matched) -> bool:
-    """Tells whether a vulnerability is present, has a fix, and is not rated unimportant."""
-    is_present = matched.status is Status.AFFECTED
-    return is_present and matched.has_fix and matched.severity.level is not Level.UNIMPORTANT
+def needs_attention(matched: MatchedVulnerability) -> bool:
+    """Returns whether a vulnerability is present, has a fix, and is not rated unimportant."""
+    is_present = matched.status is MatchStatus.AFFECTED
+    return (
+        is_present and matched.has_fix and matched.severity.level is not SeverityLevel.UNIMPORTANT
+    )
 
 
-class Selection:
-    """What needs attention in a survey of nodes. `earlier` is the previous selection of this process."""
+class VulnerabilitySelection:
+    """The vulnerabilities in a node survey that need attention. `previous` is the result of the last pass, if any."""
 
-    def __init__(self, survey: Survey, earlier: Selection | None) -> None:
+    def __init__(self, survey: Survey, previous: VulnerabilitySelection | None) -> None:
         self._survey = survey
-        places = survey.uses.places
-        self._codes = {name: n for n, name in enumerate(dict.fromkeys(e.domain for e in places))}
-        of_places = np.array([self._codes[each.domain] for each in places], np.int64)
-        self._domain_of_use = of_places[survey.uses.place_codes]
-        #: By subject, its rank in each domain. Severities differ between distributions, and so between domains.
+        locations = survey.uses.places
+        self._codes = {name: n for n, name in enumerate(dict.fromkeys(e.domain for e in locations))}
+        domain_codes = np.array([self._codes[location.domain] for location in locations], np.int64)
+        self._domain_of_use = domain_codes[survey.uses.place_codes]
+        #: Maps an item subject to its rank in each domain. Ranks vary because distributions rate differently.
         self._ranks: dict[str, npt.NDArray[np.int16]] = {}
-        self.others: dict[str, Others] = {}
+        self.others: dict[str, OverflowSummary] = {}
         self.affected = list(self._worst())
-        #: By domain and subject of an item, the nodes that had it, and of which that is unknown now.
-        self._unknown_rows: dict[tuple[str, str], Numbers] = {}
-        self.affected += self._unknown_now(earlier) if earlier else []
-        #: Domains and components that have waited for an SBOM or a feed since the start, and their items in that time.
+        #: Rows of previously affected nodes whose status is now unknown, keyed by (domain, subject).
+        self._unknown_rows: dict[tuple[str, str], IntArray] = {}
+        self.affected += self._unknown_now(previous) if previous else []
+        #: The (domain, component) pairs that have been waiting for an SBOM or feed ever since startup. `_once_shown`
+        #: tracks the items raised for them in the meantime.
         self._never_read: set[tuple[str, str]] = survey.unread() | survey.without_feed()
-        self._shown = {(each.domain, each.subject) for each in self.affected}
-        self._shown |= {(domain, OTHERS) for domain in self.others}
+        self._shown = {(item.domain, item.subject) for item in self.affected}
+        self._shown |= {(domain, OVERFLOW_SUBJECT) for domain in self.others}
         self._once_shown: set[tuple[str, str]] = set(self._shown)
-        if earlier is not None:
-            self._never_read &= earlier._never_read
-            self._once_shown |= {each for each in earlier._once_shown if self._is_unread(*each)}
+        if previous is not None:
+            self._never_read &= previous._never_read
+            self._once_shown |= {key for key in previous._once_shown if self._is_unread(*key)}
 
     def may_exist(self, domain: str, subject: str) -> bool:
-        """Tells whether the cause of an item may exist, also if it has made room, or was found before the start."""
+        """Returns whether an item's cause may persist, even if the item was displaced or predates this process."""
         if self._is_present(domain, subject) or (domain, subject) in self._shown:
             return True
         return (domain, subject) not in self._once_shown and self._is_unread(domain, subject)
@@ -106,48 +117,52 @@ class Selection:
         return ranks is not None and code is not None and bool(ranks[code] < _ABSENT)
 
     def _is_unread(self, domain: str, subject: str) -> bool:
-        if subject == OTHERS:
-            return any(each == domain for each, _ in self._never_read)
+        if subject == OVERFLOW_SUBJECT:
+            return any(pending_domain == domain for pending_domain, _ in self._never_read)
         return (domain, subject.partition("/components/")[2]) in self._never_read
 
-    def _worst(self) -> Iterator[Affected]:
+    def _worst(self) -> Iterator[AffectedNodes]:
         causes = []
         for matched in filter(needs_attention, self._survey.vulnerabilities()):
             for component, findings in self._by_component(matched).items():
                 ranks = np.full(len(self._codes), _ABSENT, np.int16)
-                for finding in sorted(findings, key=_rank_of, reverse=True):
-                    ranks[self._domain_of_use[finding.uses]] = _rank_of(finding)
-                self._ranks[subject := subject_of(matched.id, component)] = ranks
+                for finding in sorted(findings, key=_finding_rank, reverse=True):
+                    ranks[self._domain_of_use[finding.uses]] = _finding_rank(finding)
+                self._ranks[subject := item_subject(matched.id, component)] = ranks
                 causes.append((subject, matched, component))
-        # The order of equals must not depend on other domains, or each controller would choose other items.
-        causes.sort(key=lambda each: each[0], reverse=True)
+        # Break ties independently of other domains, so that all controllers select the same items.
+        causes.sort(key=lambda cause: cause[0], reverse=True)
         table = np.array([self._ranks[subject] for subject, _, _ in causes])
-        chosen = defaultdict(list)
+        domains_by_cause = defaultdict(list)
         for domain, code in self._codes.items() if causes else ():
             ranks = table[:, code]
             order = ranks.argsort(kind="stable")[: np.count_nonzero(ranks < _ABSENT)]
-            for number in order[:MAX_ITEMS].tolist():
-                chosen[number].append(domain)
-            if len(rest := order[MAX_ITEMS:]):
-                self.others[domain] = Others(
-                    len(rest), WORST_FIRST[ranks[rest[0]] // _RANKS_PER_LEVEL]
+            for index in order[:MAX_ITEMS].tolist():
+                domains_by_cause[index].append(domain)
+            if len(overflow := order[MAX_ITEMS:]):
+                self.others[domain] = OverflowSummary(
+                    len(overflow), WORST_FIRST[ranks[overflow[0]] // _RANKS_PER_LEVEL]
                 )
-        for number, domains in chosen.items():
-            _, matched, component = causes[number]
+        for index, domains in domains_by_cause.items():
+            _, matched, component = causes[index]
             yield from self._affected(matched, component, domains)
 
-    def _by_component(self, matched: Matched) -> dict[str, list[Finding]]:
-        found = defaultdict(list)
-        for each in self._survey.findings(matched):
-            counts = each.is_affected and each.suppression is None
-            if counts and each.fixed_version and each.severity.level is not Level.UNIMPORTANT:
-                found[each.component].append(each)
-        return found
+    def _by_component(self, matched: MatchedVulnerability) -> dict[str, list[VulnerabilityFinding]]:
+        by_component = defaultdict(list)
+        for finding in self._survey.findings(matched):
+            is_active = finding.is_affected and finding.suppression is None
+            if (
+                is_active
+                and finding.fixed_version
+                and finding.severity.level is not SeverityLevel.UNIMPORTANT
+            ):
+                by_component[finding.component].append(finding)
+        return by_component
 
     def _affected(
-        self, matched: Matched, component: str, domains: Iterable[str]
-    ) -> Iterator[Affected]:
-        rows: dict[int, dict[Finding, Numbers]] = defaultdict(dict)
+        self, matched: MatchedVulnerability, component: str, domains: Iterable[str]
+    ) -> Iterator[AffectedNodes]:
+        rows: dict[int, dict[VulnerabilityFinding, IntArray]] = defaultdict(dict)
         for finding in self._by_component(matched)[component]:
             uses = finding.uses[self._domain_of_use[finding.uses].argsort()]
             codes, starts = np.unique(self._domain_of_use[uses], return_index=True)
@@ -155,60 +170,71 @@ class Selection:
             for code, part in zip(codes.tolist(), parts, strict=True):
                 rows[code][finding] = part
         for domain in domains:
-            found = rows[self._codes[domain]]
-            yield Affected(
+            rows_by_finding = rows[self._codes[domain]]
+            yield AffectedNodes(
                 domain,
                 matched.id,
                 component,
-                min(found, key=_rank_of).severity,
-                np.unique(np.concatenate(list(found.values()))),
-                frozenset(each.version for each in found),
-                frozenset((each.package, each.fixed_version) for each in found),
+                min(rows_by_finding, key=_finding_rank).severity,
+                np.unique(np.concatenate(list(rows_by_finding.values()))),
+                frozenset(match.version for match in rows_by_finding),
+                frozenset((match.package, match.fixed_version) for match in rows_by_finding),
             )
 
-    def _unknown_now(self, earlier: Selection) -> list[Affected]:
-        """Notes the nodes of earlier items that are not known to be fixed. Returns the items that have only those."""
+    def _unknown_now(self, previous: VulnerabilitySelection) -> list[AffectedNodes]:
+        """Records the previously affected nodes whose status is now unknown.
+
+        Returns the previous items that remain open only because of such nodes.
+        """
         uses, matches = self._survey.uses, self._survey.matches
-        lacks_sbom = (uses.documents < 0) | (uses.documents >= matches.documents)
-        without_sbom = self._by_place([np.flatnonzero(lacks_sbom)])
+        is_sbom_missing = (uses.documents < 0) | (uses.documents >= matches.documents)
+        without_sbom = self._by_place([np.flatnonzero(is_sbom_missing)])
         undecided = functools.cache(self._undecided)
-        silent = functools.cache(lambda each: self._by_place([self._survey.silent_about(each)]))
-        kept: dict[str, list[Affected]] = defaultdict(list)
-        for each in earlier.affected:
-            if (matched := matches.vulnerabilities.get(each.vulnerability)) is None:
-                continue  # Its advisories are withdrawn or corrected.
-            place, key = (each.domain, each.component), (each.domain, each.subject)
-            unknown = [*without_sbom.get(place, ()), *undecided(matched.id).get(place, ())]
-            for package in {had.package for had, _ in each.packages}:
-                unknown += silent(package).get(place, ())
-            rows = [uses.rows[e] for e in unknown if not self._is_suppressed(each, matched, e[0])]
+        inconclusive = functools.cache(
+            lambda package: self._by_place([self._survey.silent_about(package)])
+        )
+        retained: dict[str, list[AffectedNodes]] = defaultdict(list)
+        for item in previous.affected:
+            if (matched := matches.vulnerabilities.get(item.vulnerability)) is None:
+                continue  # The advisories were withdrawn or corrected.
+            location, key = (item.domain, item.component), (item.domain, item.subject)
+            unknown = [*without_sbom.get(location, ()), *undecided(matched.id).get(location, ())]
+            for package in {was_affected.package for was_affected, _ in item.packages}:
+                unknown += inconclusive(package).get(location, ())
+            rows = [uses.rows[e] for e in unknown if not self._is_suppressed(item, matched, e[0])]
             if not rows:
                 continue
-            had = np.append(each.rows, earlier._unknown_rows.get(key, each.rows))
-            if len(left := np.intersect1d(had, np.concatenate(rows))):
-                self._unknown_rows[key] = left
+            was_affected = np.append(item.rows, previous._unknown_rows.get(key, item.rows))
+            if len(remaining_rows := np.intersect1d(was_affected, np.concatenate(rows))):
+                self._unknown_rows[key] = remaining_rows
                 if not self._is_present(*key):
-                    kept[each.domain].append(each._replace(rows=left, is_known=False))
-        return [each for items in kept.values() for each in items[:MAX_ITEMS]]
+                    retained[item.domain].append(item._replace(rows=remaining_rows, is_known=False))
+        return [retained_item for items in retained.values() for retained_item in items[:MAX_ITEMS]]
 
-    def _undecided(self, vulnerability: str) -> dict[tuple[str, str], list[Numbers]]:
+    def _undecided(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
         matched = self._survey.matches.vulnerabilities[vulnerability]
-        verdicts = {id_: e for id_, e in matched.verdicts.items() if e.status is Status.UNKNOWN}
+        verdicts = {
+            id_: verdict
+            for id_, verdict in matched.verdicts.items()
+            if verdict.status is MatchStatus.UNKNOWN
+        }
         findings = self._survey.findings(matched._replace(verdicts=verdicts))
-        return self._by_place(each.uses for each in findings if each.suppression is None)
+        return self._by_place(finding.uses for finding in findings if finding.suppression is None)
 
-    def _by_place(self, selections: Iterable[Numbers]) -> dict[tuple[str, str], list[Numbers]]:
-        """Groups uses by domain and component. Those in one array have the same place."""
-        uses, found = self._survey.uses, defaultdict(list)
+    def _by_place(self, selections: Iterable[IntArray]) -> dict[tuple[str, str], list[IntArray]]:
+        """Groups SBOM use indices by (domain, component), with a single location per array."""
+        uses, groups = self._survey.uses, defaultdict(list)
         for selected in selections:
             ordered = selected[uses.place_codes[selected].argsort()]
             codes, starts = np.unique(uses.place_codes[ordered], return_index=True)
             for code, part in zip(codes.tolist(), np.split(ordered, starts)[1:], strict=True):
-                found[uses.places[code].domain, uses.places[code].component].append(part)
-        return found
+                groups[uses.places[code].domain, uses.places[code].component].append(part)
+        return groups
 
-    def _is_suppressed(self, affected: Affected, matched: Matched, use: int) -> bool:
-        """Tells whether the packages of an item would be suppressed in a use."""
+    def _is_suppressed(
+        self, affected: AffectedNodes, matched: MatchedVulnerability, use: int
+    ) -> bool:
+        """Returns whether the vulnerability is suppressed for all of an item's packages at the given SBOM use."""
         uses, suppressions = self._survey.uses, self._survey.suppressions
         product = uses.places[uses.place_codes[use]].product
         return all(
@@ -217,8 +243,8 @@ class Selection:
         )
 
 
-def _rank_of(finding: Finding) -> int:
-    """Sorts the worst first. Within a level, components come before hosts, because a rollout can fix them."""
+def _finding_rank(finding: VulnerabilityFinding) -> int:
+    """Returns a sort key, most severe first. Within a level, components precede hosts, as a rollout can fix them."""
     level, score = finding.severity
     within_level = (0 if finding.component else _RANKS_PER_LEVEL // 2) + 100 - round(score * 10)
     return WORST_FIRST.index(level) * _RANKS_PER_LEVEL + within_level

@@ -1,1 +1,1 @@
-"""Matches advisories against SBOMs, and answers what nodes and releases are exposed to (decision 167)."""
+"""Matches advisories against SBOMs to find the vulnerabilities of nodes and releases."""

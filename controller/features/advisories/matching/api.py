@@ -1,4 +1,4 @@
-"""Answers which vulnerabilities nodes and releases have, and which nodes have a vulnerability."""
+"""Implements the RPCs that list vulnerabilities and find vulnerable nodes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from controller.features.advisories.matching.gauges import VulnerabilityGauges
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.messages import (
     SEVERITIES,
-    counts_of,
-    coverage_of,
+    count_vulnerabilities,
+    coverage_message,
     message_without_findings,
     vulnerability_message,
 )
-from controller.features.advisories.matching.postings import Numbers
-from controller.features.advisories.matching.survey import Finding, Survey
-from controller.features.advisories.osv.evaluation import Status
+from controller.features.advisories.matching.postings import IntArray
+from controller.features.advisories.matching.survey import Survey, VulnerabilityFinding
+from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.supply.artifacts import ArtifactMethods
 from controller.features.supply.sboms.api import MAX_PURLS, exposure_counts
@@ -42,17 +42,17 @@ from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
-#: Answers that are computed at once. More would only compete for the interpreter, and take the threads of other work.
-ANSWERS_AT_ONCE: Final = 2
+#: Maximum number of concurrent queries. More would only contend for the GIL and exhaust the shared thread pool.
+MAX_CONCURRENT_QUERIES: Final = 2
 
-#: Vulnerabilities that are shown for one id. An advisory about a kernel can name hundreds.
-MAX_NAMED: Final = 16
+#: Maximum number of vulnerabilities returned for one ID. A kernel advisory can cover hundreds.
+MAX_VULNERABILITIES_PER_ID: Final = 16
 
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 
 
 def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions) -> LiveMatches:
-    """Matches on leader and standby, and serves the answers and the gauges."""
+    """Starts advisory matching on this replica, and registers the vulnerability RPCs and gauges."""
     replica, sboms = host.replica, host.get(LiveSboms)
     matches = LiveMatches(replica, sboms, feeds, suppressions)
     host.run_always(matches)
@@ -64,18 +64,18 @@ def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions) -> Liv
 
 
 class VulnerabilityQueries(ServicePart):
-    """Answers from the feeds and the SBOMs that one replica has."""
+    """Serves vulnerability queries from the replica's local feeds and SBOMs."""
 
     def __init__(self, replica: Replica, sboms: LiveSboms, matches: LiveMatches) -> None:
         super().__init__(replica)
         self._sboms = sboms
         self._matches = matches
-        self._turn = asyncio.Semaphore(ANSWERS_AT_ONCE)
+        self._turn = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
 
     async def list_vulnerabilities(
         self, request: vulnerability_pb2.ListVulnerabilitiesRequest, caller: Caller
     ) -> vulnerability_pb2.ListVulnerabilitiesResponse:
-        """Lists the vulnerabilities of the nodes in some domains."""
+        """Lists the vulnerabilities of the nodes in the requested domains."""
         domains = DomainScope(self._replica, request).domains()
         async with self._turn:
             return await self._list(request, await self._survey(request, domains), domains)
@@ -104,20 +104,22 @@ class VulnerabilityQueries(ServicePart):
     async def find_vulnerable_nodes(
         self, request: vulnerability_pb2.FindVulnerableNodesRequest, caller: Caller
     ) -> vulnerability_pb2.FindVulnerableNodesResponse:
-        """Finds the nodes that have a vulnerability. Raises `InvalidWrite` for a text that is no id."""
+        """Finds the nodes affected by a vulnerability. Raises `InvalidWrite` if the ID is malformed."""
         if not _ID.fullmatch(id_ := request.vulnerability):
-            raise InvalidField("vulnerability", f"{id_[:80]!r} is no id such as CVE-2021-44228")
+            raise InvalidField(
+                "vulnerability", f"{id_[:80]!r} is not a valid ID, such as CVE-2021-44228"
+            )
         page, domains = parse_page(request), DomainScope(self._replica, request).domains()
         async with self._turn:
             survey = await self._survey(request, domains)
-            found = await asyncio.to_thread(find_exposure, request, survey)
+            result = await asyncio.to_thread(find_exposure, request, survey)
             ids = self._replica.nodes.columns.ids
             mask = np.zeros(len(ids), np.bool_)
-            mask[found.listed_rows] = True
+            mask[result.listed_rows] = True
             rows = ids.next_rows(mask, page.after, page.size + 1).tolist()
-            on_page = {row: ids.id_of(row) for row in rows[: page.size]}
-            nodes = await asyncio.to_thread(_exposures, survey, found, on_page)
-        reply = found.reply
+            page_ids = {row: ids.id_of(row) for row in rows[: page.size]}
+            nodes = await asyncio.to_thread(_build_node_exposures, survey, result, page_ids)
+        reply = result.reply
         reply.nodes.extend(takewhile(PageBudget().try_add, map(self._with_sbom, nodes)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
@@ -144,92 +146,104 @@ class VulnerabilityQueries(ServicePart):
 
 
 def list_page(request: Any, survey: Survey) -> Any:
-    """Returns the reply to one of the three lists, without its time. Blocks. Raises `InvalidWrite`."""
-    present = survey.vulnerabilities()
-    shown = {
-        each.order: each
-        for each in present
-        if (request.include_suppressed or each.status is not Status.NOT_AFFECTED)
-        and request.severity in (0, SEVERITIES[each.severity.level])
+    """Builds one page of a vulnerability list, leaving `as_of_time` unset. Blocks, and raises `InvalidWrite`."""
+    vulnerabilities = survey.vulnerabilities()
+    by_sort_key = {
+        vulnerability.order: vulnerability
+        for vulnerability in vulnerabilities
+        if (request.include_suppressed or vulnerability.status is not MatchStatus.NOT_AFFECTED)
+        and request.severity in (0, SEVERITIES[vulnerability.severity.level])
     }
 
-    def message(order: str) -> vulnerability_pb2.Vulnerability:
-        matched = shown[order]
+    def build_message(order: str) -> vulnerability_pb2.Vulnerability:
+        matched = by_sort_key[order]
         return vulnerability_message(
             survey, matched, survey.findings(matched), include_suppressed=request.include_suppressed
         )
 
     return paginate(
-        request, shown, message, counts=counts_of(present), coverage=coverage_of(survey)
+        request,
+        by_sort_key,
+        build_message,
+        counts=count_vulnerabilities(vulnerabilities),
+        coverage=coverage_message(survey),
     )
 
 
-class Found(NamedTuple):
-    """The exposure of a survey's nodes to what one id names."""
+class ExposureResult(NamedTuple):
+    """The exposure of a survey's nodes to the vulnerabilities that an ID resolves to."""
 
-    #: Without nodes.
+    #: The response, with `nodes` still empty.
     reply: vulnerability_pb2.FindVulnerableNodesResponse
-    findings: Sequence[Finding]
+    findings: Sequence[VulnerabilityFinding]
     by_use: Ranks
     by_row: Ranks
-    listed_rows: Numbers
+    listed_rows: IntArray
 
 
-def find_exposure(request: vulnerability_pb2.FindVulnerableNodesRequest, survey: Survey) -> Found:
-    """Returns the exposure of all nodes to what the request's id names. Blocks."""
-    named = survey.look_up(request.vulnerability)
-    reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_of(survey))
-    findings, shown = [], reply.vulnerabilities
-    for matched in named.matched:
-        findings += (own := survey.findings(matched))
-        if own and len(shown) < MAX_NAMED:
-            shown.append(vulnerability_message(survey, matched, own, include_suppressed=True))
-    others = sorted(set(named.names) - {each.id for each in shown})[: MAX_NAMED - len(shown)]
-    shown.extend(message_without_findings(named, name) for name in others)
-    by_use = survey.ranks(named, findings)
+def find_exposure(
+    request: vulnerability_pb2.FindVulnerableNodesRequest, survey: Survey
+) -> ExposureResult:
+    """Computes every surveyed node's exposure to the requested vulnerability or advisory. Blocks."""
+    lookup = survey.look_up(request.vulnerability)
+    reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_message(survey))
+    findings, messages = [], reply.vulnerabilities
+    for matched in lookup.matched:
+        findings += (new_findings := survey.findings(matched))
+        if new_findings and len(messages) < MAX_VULNERABILITIES_PER_ID:
+            messages.append(
+                vulnerability_message(survey, matched, new_findings, include_suppressed=True)
+            )
+    absent_ids = sorted(set(lookup.names) - {message.id for message in messages})[
+        : MAX_VULNERABILITIES_PER_ID - len(messages)
+    ]
+    messages.extend(message_without_findings(lookup, name) for name in absent_ids)
+    by_use = survey.ranks(lookup, findings)
     by_row = np.full(survey.uses.rows.max(initial=-1) + 1, OUTSIDE)
     np.maximum.at(by_row, survey.uses.rows, by_use)
     reply.counts.CopyFrom(exposure_counts(by_row))
-    return Found(reply, findings, by_use, by_row, _listed_rows(request, survey, findings, by_row))
+    return ExposureResult(
+        reply, findings, by_use, by_row, _listed_rows(request, survey, findings, by_row)
+    )
 
 
 def _listed_rows(
     request: vulnerability_pb2.FindVulnerableNodesRequest,
     survey: Survey,
-    findings: Sequence[Finding],
+    findings: Sequence[VulnerabilityFinding],
     by_row: Ranks,
-) -> Numbers:
+) -> IntArray:
     is_listed = (by_row > RANK[artifact_pb2.EXPOSURE_SUPPRESSED]) & request.include_unknown
-    for each in findings if request.include_suppressed else ():
-        if each.suppression is not None:
-            is_listed[survey.uses.rows[each.uses]] = True
+    for finding in findings if request.include_suppressed else ():
+        if finding.suppression is not None:
+            is_listed[survey.uses.rows[finding.uses]] = True
     is_listed[by_row == RANK[artifact_pb2.EXPOSURE_AFFECTED]] = not request.exclude_affected
     return np.flatnonzero(is_listed)
 
 
-def _exposures(
-    survey: Survey, found: Found, ids: dict[int, str]
+def _build_node_exposures(
+    survey: Survey, result: ExposureResult, ids: dict[int, str]
 ) -> list[artifact_pb2.NodeExposure]:
-    """Returns the answers for some nodes, whose ids are given by row."""
+    """Builds the exposure messages for a page of nodes. `ids` maps node table rows to node IDs."""
     uses, purls = survey.uses, defaultdict(set)
     is_on_page = np.isin(uses.rows, list(ids))
-    for finding in found.findings:
+    for finding in result.findings:
         purl = finding.purl
         for use in finding.uses[is_on_page[finding.uses]].tolist():
             purls[use].add(purl)
     nodes = {
-        row: artifact_pb2.NodeExposure(node=id_, exposure=RANKED[found.by_row.item(row)])
+        row: artifact_pb2.NodeExposure(node=id_, exposure=RANKED[result.by_row.item(row)])
         for row, id_ in ids.items()
     }
     for use in np.flatnonzero(is_on_page).tolist():
-        node, place = nodes[uses.rows.item(use)], uses.places[uses.place_codes.item(use)]
-        node.domain = place.domain
+        node, location = nodes[uses.rows.item(use)], uses.places[uses.place_codes.item(use)]
+        node.domain = location.domain
         node.purls[:] = sorted(purls[use].union(node.purls))[:MAX_PURLS]
         node.components.add(
-            component=place.component if node.components else "",
-            exposure=RANKED[found.by_use.item(use)],
+            component=location.component if node.components else "",
+            exposure=RANKED[result.by_use.item(use)],
             purls=sorted(purls[use])[:MAX_PURLS],
-            sbom_digest=place.sbom_digest,
-            artifact=place.artifact,
+            sbom_digest=location.sbom_digest,
+            artifact=location.artifact,
         )
     return list(nodes.values())

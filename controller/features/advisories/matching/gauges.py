@@ -1,4 +1,4 @@
-"""Exports how many vulnerabilities the nodes have. Without a feed nothing is exported, because zero would be wrong."""
+"""Exports vulnerability counts as gauges. Exports nothing without a feed, because zero would be misleading."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from collections.abc import Hashable, Sequence
 from typing import Final
 
 from controller.features.advisories.matching.live import LiveMatches
-from controller.features.advisories.matching.messages import counts_of
+from controller.features.advisories.matching.messages import count_vulnerabilities
 from controller.features.advisories.matching.survey import Survey
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 
-#: The pause after a count, as a multiple of its duration. The SBOMs of a large fleet change all the time.
+#: The pause after a recount, as a multiple of its CPU time. SBOMs change constantly in a large fleet.
 PAUSE_FACTOR: Final = 20
 
 
 class VulnerabilityGauges:
-    """Counts in the background, and only while somebody reads the gauges. `run` must be running."""
+    """Recounts vulnerabilities in the background after each scrape. Requires a task that executes `run`."""
 
     def __init__(self, replica: Replica, matches: LiveMatches) -> None:
         self._replica = replica
@@ -31,12 +31,12 @@ class VulnerabilityGauges:
         self._revision: Hashable | None = None
 
     def read(self) -> Sequence[GaugeValue]:
-        """Returns the result of the last count, and asks for the next."""
+        """Returns the latest gauge values, and schedules a recount."""
         self._queue.add("gauges")
         return self._values
 
     async def run(self) -> None:
-        """Counts on request, until cancelled."""
+        """Performs scheduled recounts until cancelled."""
         await self._replica.replayed()
         while True:
             await self._queue.wait()
@@ -52,16 +52,18 @@ class VulnerabilityGauges:
         elif revision != self._revision:
             survey = await self._matches.of_domains(self._replica.state.authority.records)
             if survey.feeds:
-                self._values, spent_s = await asyncio.to_thread(_values_of, survey)
+                self._values, spent_s = await asyncio.to_thread(_compute_gauges, survey)
                 await asyncio.sleep(PAUSE_FACTOR * spent_s)
         self._revision = revision
 
 
-def _values_of(survey: Survey) -> tuple[list[GaugeValue], float]:
-    """Returns the gauges, and the seconds of processor time that they took."""
-    began_s = time.thread_time()
-    counts = counts_of(survey.vulnerabilities())
+def _compute_gauges(survey: Survey) -> tuple[list[GaugeValue], float]:
+    """Returns the gauge values, and the CPU seconds spent computing them."""
+    start_s = time.thread_time()
+    counts = count_vulnerabilities(survey.vulnerabilities())
     names = counts.DESCRIPTOR.fields_by_name
-    values: list[GaugeValue] = [(catalogue.VULNERABILITIES, getattr(counts, n), n) for n in names]
+    values: list[GaugeValue] = [
+        (catalogue.VULNERABILITIES, getattr(counts, name), name) for name in names
+    ]
     values.append((catalogue.VULNERABILITY_UNKNOWN_NODES, survey.unknown_nodes()))
-    return values, time.thread_time() - began_s
+    return values, time.thread_time() - start_s

@@ -1,7 +1,7 @@
-"""Keeps the matches of a running replica, and makes surveys from them.
+"""Keeps a replica's advisory matches up to date, and creates surveys from them.
 
-A change of a feed starts a pass. New SBOMs are matched when somebody asks, so a node's report causes no work here.
-During a long pass, answers come from the previous one, and say so.
+A feed change triggers a matching pass. New SBOMs are matched on demand, so node reports cause no matching work. During
+a long pass, queries use the previous result and are marked as not current.
 """
 
 from __future__ import annotations
@@ -18,11 +18,16 @@ import numpy as np
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.matching.matcher import Matcher
 from controller.features.advisories.matching.matches import Matches
-from controller.features.advisories.matching.postings import Numbers
-from controller.features.advisories.matching.survey import Stores, Survey
-from controller.features.advisories.matching.uses import Place, Uses, node_uses, release_uses
+from controller.features.advisories.matching.postings import IntArray
+from controller.features.advisories.matching.survey import MatchStores, Survey
+from controller.features.advisories.matching.uses import (
+    SbomLocation,
+    SbomUses,
+    node_uses,
+    release_uses,
+)
 from controller.features.advisories.vex.live import LiveSuppressions
-from controller.features.advisories.vex.products import Product, product_of
+from controller.features.advisories.vex.products import Product, release_product
 from controller.features.supply.sboms.exposure import NO_SBOM, NOT_READ
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.supply.installed import InstalledComponent
@@ -34,18 +39,18 @@ from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT
 from souverix.v1 import advisory_feed_pb2, artifact_pb2
 
-#: Seconds of a pass for which a survey of nodes waits. Most passes take milliseconds.
+#: A node survey waits until the pending pass is this many seconds old. Most passes take milliseconds.
 NODES_WAIT_S: Final = 2.0
 
-#: The same for a release. Its SBOM is often new, so the previous pass says nothing about it.
+#: A release survey waits longer, because its SBOM is often new and therefore absent from the previous pass.
 RELEASE_WAIT_S: Final = 10.0
 
-#: The only key of the queue.
+#: The work queue's only key.
 _PASS: Final = "matching"  # noqa: S105 no password
 
 
 class LiveMatches:
-    """The matches of one replica. `run` must be running."""
+    """Runs matching passes and holds the latest result. Requires a task that executes `run`."""
 
     def __init__(
         self, replica: Replica, sboms: LiveSboms, feeds: LiveFeeds, vex: LiveSuppressions
@@ -57,19 +62,19 @@ class LiveMatches:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._matcher: Matcher | None = None
-        #: Ids of advisories that wait for a pass: at most all that the feeds have.
+        #: The IDs of advisories changed since the last pass. Bounded by the size of the feeds.
         self._changed: set[str] = set()
         self._feed_revision = 0
-        #: Since when a pass is due or running, in monotonic seconds. None: none is.
+        #: The monotonic time at which the pending or running pass was requested, or None if idle.
         self._due_since_s: float | None = None
         self._passed = asyncio.Condition()
-        #: The result of the last pass, and what it began with.
+        #: The result and the inputs of the last pass.
         self._matches = Matches()
         self._matched_feeds: Sequence[advisory_feed_pb2.Feed] = ()
         self._matched_revision = -1
 
     async def run(self) -> None:
-        """Runs the passes, until cancelled. One that fails is repeated from scratch."""
+        """Runs matching passes until cancelled. A failed pass is retried from scratch."""
         with self._feeds.listen(self._on_feeds):
             await self._feeds.loaded.wait()
             while True:
@@ -81,7 +86,7 @@ class LiveMatches:
                         self._queue.done(key)
 
     async def revision(self) -> Hashable | None:
-        """Returns a value that changes whenever a survey may give another answer. None: there is no feed."""
+        """Returns a value that changes whenever survey results may change, or None if there are no feeds."""
         await self._feeds.loaded.wait()
         if not self._feeds.current:
             return None
@@ -89,34 +94,44 @@ class LiveMatches:
         return self._matched_revision, self._sboms.nodes.revision, await self._vex.current()
 
     async def of_domains(self, domains: Iterable[str]) -> Survey:
-        """Returns a survey of the nodes of some domains."""
+        """Returns a survey of all nodes in the given domains."""
         nodes = self._replica.nodes
         await nodes.caught_up()
         return await self.of_rows(np.flatnonzero(nodes.columns.in_domains(set(domains))))
 
-    async def of_rows(self, rows: Numbers) -> Survey:
-        """Returns a survey of the nodes in some rows of the columns."""
+    async def of_rows(self, rows: IntArray) -> Survey:
+        """Returns a survey of the nodes in the given rows of the node table."""
         product = functools.cache(self._product)
 
-        def releases_of(
-            domain: str, on_node: Sequence[InstalledComponent]
-        ) -> Iterator[tuple[int, Place]]:
-            for installed in on_node:
+        def resolve_releases(
+            domain: str, components: Sequence[InstalledComponent]
+        ) -> Iterator[tuple[int, SbomLocation]]:
+            for installed in components:
                 running = self._sboms.running(domain, installed)
                 _, artifact, version, sbom = running.release
                 names = (installed.component, artifact, version, sbom.digest if sbom else "")
-                yield running.number, Place(domain, product(artifact, installed.digest), *names)
+                yield (
+                    running.number,
+                    SbomLocation(domain, product(artifact, installed.digest), *names),
+                )
 
-        uses = await node_uses(self._replica.nodes.columns, self._sboms.nodes, rows, releases_of)
+        uses = await node_uses(
+            self._replica.nodes.columns, self._sboms.nodes, rows, resolve_releases
+        )
         return await self._survey(uses, NODES_WAIT_S)
 
     async def of_release(
         self, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec, declared_in: str = ""
     ) -> Survey:
-        """Returns a survey of all platforms of a release, with what is suppressed in `domain`. Raises `OSError`.
+        """Returns a survey of all platforms of a release. Raises `OSError`.
 
-        The artifact need not exist yet. Its SBOMs are those of `declared_in`, or else of the domain in its name. Peers
-        are asked for one that is not here; until it arrives, it counts as not read.
+        A missing SBOM is requested from peers, and is reported as a coverage gap until it arrives.
+
+        Args:
+            domain: The domain whose suppressions apply.
+            artifact: The artifact's resource name. The artifact does not have to exist yet.
+            spec: The artifact's spec.
+            declared_in: The domain that owns the SBOMs. Defaults to the domain in the artifact's name.
         """
         await self._feeds.loaded.wait()
         owner, contents = declared_in or artifact.split("/")[1], []
@@ -125,9 +140,11 @@ class LiveMatches:
             document = NOT_READ if sbom.digest else NO_SBOM
             if sbom.digest and self._feeds.current:
                 document = await self._sboms.release_number(DeclaredSbom.of(owner, sbom))
-            product = product_of(spec, installed_digest(content))
-            place = Place(domain, product, spec.component, artifact, spec.version, sbom.digest)
-            contents.append((document, place))
+            product = release_product(spec, installed_digest(content))
+            location = SbomLocation(
+                domain, product, spec.component, artifact, spec.version, sbom.digest
+            )
+            contents.append((document, location))
         return await self._survey(release_uses(contents), RELEASE_WAIT_S)
 
     @property
@@ -135,27 +152,27 @@ class LiveMatches:
         return self._feed_revision + self._sboms.added_count
 
     def _product(self, artifact: str, digest: str) -> Product:
-        """Returns the product of a release. Without a release there is no SBOM, and so nothing to suppress."""
+        """Returns the VEX product for an artifact. An unknown artifact has no SBOM, so a placeholder is sufficient."""
         spec = ARTIFACT.read(self._replica.state, *artifact.split("/", 2)[1:]) if artifact else None
-        return product_of(spec or artifact_pb2.ArtifactSpec(), digest)
+        return release_product(spec or artifact_pb2.ArtifactSpec(), digest)
 
-    async def _survey(self, uses: Uses, wait_s: float) -> Survey:
+    async def _survey(self, uses: SbomUses, wait_s: float) -> Survey:
         await self._feeds.loaded.wait()
         if not self._feeds.current:
             return Survey(None, Matches(), (), await self._vex.current(), uses)
-        wanted = self._input_revision
+        target_revision = self._input_revision
         self._request_pass()
         if self._due_since_s is not None:
-            left_s = self._due_since_s + wait_s - time.monotonic()
+            remaining_s = self._due_since_s + wait_s - time.monotonic()
             with suppress(TimeoutError):
-                async with asyncio.timeout(left_s), self._passed:
-                    await self._passed.wait_for(lambda: self._matched_revision >= wanted)
+                async with asyncio.timeout(remaining_s), self._passed:
+                    await self._passed.wait_for(lambda: self._matched_revision >= target_revision)
         suppressions = await self._vex.current()
-        # A feed also becomes old while nothing changes.
+        # Recompute staleness, because a feed can become stale without changing.
         is_latest = self._matched_revision == self._input_revision
         feeds = self._feeds.listed() if is_latest else self._matched_feeds
-        stores = Stores(self._feeds.store, self._sboms.store)
-        is_current = self._matched_revision >= wanted
+        stores = MatchStores(self._feeds.store, self._sboms.store)
+        is_current = self._matched_revision >= target_revision
         return Survey(stores, self._matches, feeds, suppressions, uses, is_current)
 
     def _on_feeds(self, ids: frozenset[str]) -> None:
@@ -173,7 +190,7 @@ class LiveMatches:
         revision, feeds = self._input_revision, self._feeds.listed()
         changed, self._changed = self._changed, set()
         matcher = self._matcher or Matcher(self._feeds.store, self._sboms.store)
-        self._matcher = None  # A failure leaves it half updated.
+        self._matcher = None  # Discard the matcher if the update fails partway.
         self._matches = await asyncio.to_thread(matcher.update, changed)
         self._matcher, self._matched_feeds, self._matched_revision = matcher, feeds, revision
         self._due_since_s = None

@@ -1,4 +1,4 @@
-"""Finds what an id means: its advisories, and the vulnerabilities that were matched for them."""
+"""Resolves a vulnerability or advisory ID to its advisories and matches."""
 
 from __future__ import annotations
 
@@ -7,61 +7,77 @@ from collections.abc import Sequence, Set
 from typing import NamedTuple
 
 from controller.features.advisories.feeds.store import FeedStore
-from controller.features.advisories.matching.matches import Matched, Matches
+from controller.features.advisories.matching.matches import MatchedVulnerability, Matches
 from controller.features.advisories.osv.ecosystems import PackageKey
 from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 
 
-class Named(NamedTuple):
-    """What an id names. That of a distribution's advisory can name several vulnerabilities."""
+class AdvisoryLookup(NamedTuple):
+    """The vulnerabilities and advisories for an ID. A distribution advisory can cover several vulnerabilities."""
 
-    #: The names of the vulnerabilities, sorted. Empty: no feed has the id.
+    #: Sorted vulnerability IDs. Empty if the requested ID is not in any feed.
     names: Sequence[str] = ()
     advisories: Sequence[Advisory] = ()
-    matched: Sequence[Matched] = ()
-    #: The packages of the advisories that are not withdrawn.
+    matched: Sequence[MatchedVulnerability] = ()
+    #: The packages listed in the advisories, excluding withdrawn advisories.
     packages: Set[PackageKey] = frozenset()
-    #: False: an advisory is unreadable, or newer than the matches, so they rule nothing out.
+    #: False if an advisory is unreadable or not matched yet. The absence of a match is then inconclusive.
     is_matched: bool = True
 
 
-def look_up(feeds: FeedStore, matches: Matches, id_: str) -> Named:
-    """Returns what an id names, whatever its case. Blocks.
+def look_up(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
+    """Resolves a vulnerability or advisory ID, ignoring case. Blocks.
 
-    If the store is damaged, it has what was matched before, and rules nothing out.
+    If the store is corrupt, returns the in-memory matches with `is_matched` set to False.
     """
     try:
-        return _in_store(feeds, matches, id_)
+        return _look_up_in_store(feeds, matches, id_)
     except sqlite3.DatabaseError:
         if not feeds.damage:
             raise
-    everywhere = matches.vulnerabilities.values()
-    matched = sorted(each for each in everywhere if id_.lower() in map(str.lower, each.ids))
-    return Named([each.id for each in matched], matched=matched, is_matched=False)
+    vulnerabilities = matches.vulnerabilities.values()
+    matched = sorted(
+        candidate for candidate in vulnerabilities if id_.lower() in map(str.lower, candidate.ids)
+    )
+    return AdvisoryLookup(
+        [vulnerability.id for vulnerability in matched], matched=matched, is_matched=False
+    )
 
 
-def _in_store(feeds: FeedStore, matches: Matches, id_: str) -> Named:
-    direct, asked = list(feeds.named([id_])), id_.lower()
-    spellings = {each for advisory in direct for each in advisory.ids if each.lower() == asked}
+def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
+    direct_hits, lowercase_id = list(feeds.named([id_])), id_.lower()
+    spellings = {
+        alias for advisory in direct_hits for alias in advisory.ids if alias.lower() == lowercase_id
+    }
     names = spellings
-    if spellings and not asked.startswith("cve-"):
-        own = [each for each in direct if not spellings.isdisjoint((each.id, *each.aliases))]
+    if spellings and not lowercase_id.startswith("cve-"):
+        equivalent = [
+            advisory
+            for advisory in direct_hits
+            if not spellings.isdisjoint((advisory.id, *advisory.aliases))
+        ]
         names = {
-            *(name for each in vulnerability_names(own).values() for name in each),
-            *(e.id for e in matches.vulnerabilities.values() if not spellings.isdisjoint(e.ids)),
+            *(name for group in vulnerability_names(equivalent).values() for name in group),
+            *(
+                matched.id
+                for matched in matches.vulnerabilities.values()
+                if not spellings.isdisjoint(matched.ids)
+            ),
         } or spellings
     ids = names | spellings
-    advisories = [each for each in feeds.named(sorted(ids)) if not ids.isdisjoint(each.ids)]
-    in_force = [each for each in advisories if not each.is_withdrawn]
-    return Named(
+    advisories = [
+        advisory for advisory in feeds.named(sorted(ids)) if not ids.isdisjoint(advisory.ids)
+    ]
+    active = [advisory for advisory in advisories if not advisory.is_withdrawn]
+    return AdvisoryLookup(
         sorted(names),
         advisories,
         sorted(filter(None, map(matches.vulnerabilities.get, names))),
-        {key for each in in_force for key in each.entries},
+        {key for advisory in active for key in advisory.entries},
         all(
-            matches.modified_ms.get(each.id) == each.modified_ms
-            or matches.packages.isdisjoint(each.entries)
-            for each in in_force
+            matches.modified_ms.get(advisory.id) == advisory.modified_ms
+            or matches.packages.isdisjoint(advisory.entries)
+            for advisory in active
         ),
     )

@@ -1,7 +1,11 @@
-"""Evaluates each advisory once for each distinct component that it names, however many nodes have that component.
+"""Incrementally matches advisories against the distinct components (package versions) in the SBOM index.
 
-A new advisory is evaluated for the components of its packages, and a new component for the advisories of its package.
-Advisories about packages that no SBOM has are not kept.
+Invariant: after every update, the result is the same as if everything had been matched from scratch. The cost depends
+on the number of distinct components, not on the number of nodes.
+
+For example, 10,000 nodes run two versions of openssl. A new openssl advisory is evaluated twice. When a third version
+appears, only that version is evaluated, and only against the openssl advisories. Advisories for packages that appear in
+no SBOM are not kept in memory. This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -15,16 +19,22 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 
 from controller.features.advisories.feeds.store import FeedStore
-from controller.features.advisories.matching.matches import Matched, Matches, Origin, joined, rated
+from controller.features.advisories.matching.matches import (
+    MatchedVulnerability,
+    Matches,
+    PackageOrigin,
+    merge_verdicts,
+    rate_vulnerability,
+)
 from controller.features.advisories.matching.postings import documents_with
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey, package_key
 from controller.features.advisories.osv.evaluation import (
-    Doubt,
-    Status,
-    Verdict,
-    doubt_about,
+    MatchStatus,
+    MatchVerdict,
+    UnknownReason,
+    covers_update_stream,
     evaluate,
-    names_update_stream,
+    find_metadata_gap,
 )
 from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
@@ -32,48 +42,48 @@ from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.features.supply.sboms.sbom import EVERY_KIND, Component
 from controller.features.supply.sboms.store import COVERED, Bits, SbomStore
 
-#: Advisories, or packages, that are read from the feeds at once. Other calls can use the store between two reads.
-READ_AT_ONCE: Final = 100
+#: The number of advisories or packages per feed query. Other threads can use the store between queries.
+READ_BATCH_SIZE: Final = 100
 
-#: From this many origins on, only those that feeds know are told apart. Nodes can invent releases, and each origin
-#: takes a byte for each document.
+#: Beyond this many package origins, only origins known to a feed are tracked separately. Nodes can report arbitrary
+#: release names, and each origin costs one byte per SBOM.
 MAX_ORIGINS: Final = 256
 
-#: A feed that names release "9" also knows "9.0" to "9.10", the last minor release of Red Hat and AlmaLinux.
+#: A feed for release "9" also covers "9.0" to "9.10", the last minor release of Red Hat and AlmaLinux.
 _MINORS: Final = tuple(f".{number}" for number in range(11))
 
-#: Stands for all origins beyond the limit. No feed has this name, so their documents are unknown.
-OTHER_ORIGINS: Final = Origin("further distributions and releases", "", None)
+#: Represents all origins beyond the limit. It matches no feed, so the exposure of their SBOMs is unknown.
+OTHER_ORIGINS: Final = PackageOrigin("other distributions and releases", "", None)
 
-#: Types by which an SBOM names the image that it describes. That is no package.
+#: Package URL types that identify the image described by an SBOM, rather than a package in the image.
 _IMAGE_TYPES: Final = frozenset({"docker", "oci"})
 
-_TYPES: Final = frozenset({EVERY_KIND, *(each.type for each in ECOSYSTEMS.values())})
+_TYPES: Final = frozenset({EVERY_KIND, *(ecosystem.type for ecosystem in ECOSYSTEMS.values())})
 
 _K = TypeVar("_K")
 
 
-class _Evaluated(NamedTuple):
-    """An advisory, for one package."""
+class _AdvisoryResult(NamedTuple):
+    """The result of evaluating an advisory against all versions of one package."""
 
-    #: Without its entries, which can take megabytes.
+    #: The advisory with its entries removed, because they can occupy megabytes.
     advisory: Advisory
-    #: By component. Those that are not affected are left out.
-    verdicts: Mapping[int, Verdict]
-    #: The components whose update stream it names, affected or not.
+    #: Keyed by component ID. Unaffected components are omitted.
+    verdicts: Mapping[int, MatchVerdict]
+    #: The components, affected or not, whose update stream has an entry in the advisory.
     of_update_stream: tuple[int, ...]
 
 
 @dataclasses.dataclass(slots=True)
 class _Package:
     components: dict[int, Component] = dataclasses.field(default_factory=dict)
-    #: Both by the advisory's id.
-    evaluated: dict[str, _Evaluated] = dataclasses.field(default_factory=dict)
+    #: Both dicts are keyed by advisory ID.
+    evaluated: dict[str, _AdvisoryResult] = dataclasses.field(default_factory=dict)
     names: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
 
 
 class Matcher:
-    """Follows a store of advisories and an SBOM index. Only one thread at a time may use it."""
+    """Incrementally matches a feed store against an SBOM index. Not thread-safe."""
 
     def __init__(self, feeds: FeedStore, sboms: SbomStore) -> None:
         self._feeds = feeds
@@ -81,20 +91,20 @@ class Matcher:
         self._matches = Matches()
         self._last_component = 0
         self._packages: dict[PackageKey, _Package] = {}
-        #: Both by the advisory's id.
+        #: Both dicts are keyed by advisory ID.
         self._packages_of: dict[str, tuple[PackageKey, ...]] = {}
         self._modified_ms: dict[str, int] = {}
-        #: The advisories of each vulnerability.
+        #: Maps a vulnerability ID to its (advisory ID, package) pairs.
         self._sources: defaultdict[str, set[tuple[str, PackageKey]]] = defaultdict(set)
-        self._by_origin: defaultdict[Origin, list[int]] = defaultdict(list)
+        self._by_origin: defaultdict[PackageOrigin, list[int]] = defaultdict(list)
         self._coverage_notes: dict[str, list[int]] = {}
-        #: The advisories whose verdicts the current update has changed.
+        #: The advisories whose verdicts changed during the current update.
         self._touched: defaultdict[PackageKey, set[str]] = defaultdict(set)
 
     def update(self, changed: Collection[str] = ()) -> Matches:
-        """Matches the new documents, and the advisories with the `changed` ids. The first call matches everything.
+        """Matches new SBOMs and the advisories whose IDs are in `changed`. The first call matches everything.
 
-        Blocks. Raises what the stores raise; the matcher cannot be used after that.
+        Blocks. Store errors propagate, and leave the matcher unusable.
         """
         for ids in _batches(sorted(changed) if self._packages else ()):
             for id_ in ids:
@@ -128,23 +138,31 @@ class Matcher:
         if advisory.is_withdrawn:
             return
         package, id_ = self._packages[key], advisory.id
-        known = package.evaluated.get(id_)
-        verdicts, distinct = {}, dict[Verdict, Verdict]()
-        new = components if known else package.components
-        for number, component in new.items():
+        previous = package.evaluated.get(id_)
+        verdicts, interned = {}, dict[MatchVerdict, MatchVerdict]()
+        to_evaluate = components if previous else package.components
+        for component_id, component in to_evaluate.items():
             if (verdict := evaluate(advisory, component)).status:
-                verdicts[number] = distinct.setdefault(verdict, verdict)
-        of_stream: tuple[int, ...] = ()
-        if any(each.stream.marker for each in advisory.entries[key]):
-            of_stream = tuple(n for n, each in new.items() if names_update_stream(advisory, each))
-        if known is None:
-            package.evaluated[id_] = _Evaluated(advisory._replace(entries={}), verdicts, of_stream)
+                verdicts[component_id] = interned.setdefault(verdict, verdict)
+        stream_components: tuple[int, ...] = ()
+        if any(entry.stream.marker for entry in advisory.entries[key]):
+            stream_components = tuple(
+                n
+                for n, candidate in to_evaluate.items()
+                if covers_update_stream(advisory, candidate)
+            )
+        if previous is None:
+            package.evaluated[id_] = _AdvisoryResult(
+                advisory._replace(entries={}), verdicts, stream_components
+            )
             self._packages_of[id_] = (*self._packages_of.get(id_, ()), key)
             self._modified_ms.setdefault(id_, advisory.modified_ms)
             self._touched[key].add(id_)
-        elif verdicts or of_stream:
-            package.evaluated[id_] = _Evaluated(
-                known.advisory, {**known.verdicts, **verdicts}, known.of_update_stream + of_stream
+        elif verdicts or stream_components:
+            package.evaluated[id_] = _AdvisoryResult(
+                previous.advisory,
+                {**previous.verdicts, **verdicts},
+                previous.of_update_stream + stream_components,
             )
             self._touched[key].add(id_)
 
@@ -158,27 +176,29 @@ class Matcher:
                     self._coverage_notes[package.type] = [id_]
             elif package.type not in _IMAGE_TYPES:
                 key = package_key(component)
-                origin = _origin_of(component, key)
-                has_room = origin in self._by_origin or len(self._by_origin) < MAX_ORIGINS
-                is_apart = has_room or (origin.ecosystem, origin.release) in known_releases()
-                self._by_origin[origin if is_apart else OTHER_ORIGINS].append(id_)
+                origin = _package_origin(component, key)
+                is_within_limit = origin in self._by_origin or len(self._by_origin) < MAX_ORIGINS
+                is_tracked = (
+                    is_within_limit or (origin.ecosystem, origin.release) in known_releases()
+                )
+                self._by_origin[origin if is_tracked else OTHER_ORIGINS].append(id_)
                 if key is not None:
                     added[key][id_] = component
-                if not origin.ecosystem or origin.doubt is Doubt.NO_NAMESPACE:
+                if not origin.ecosystem or origin.doubt is UnknownReason.NO_NAMESPACE:
                     unidentified[package.name.lower()].append(id_)
         self._evaluate_added(added)
         self._last_component = max(components)
-        earlier = self._matches.unidentified
-        more = {name: (*earlier.get(name, ()), *ids) for name, ids in unidentified.items()}
+        previous = self._matches.unidentified
+        updated = {name: (*previous.get(name, ()), *ids) for name, ids in unidentified.items()}
         self._matches = dataclasses.replace(
             self._matches,
             components={**self._matches.components, **components},
             packages=frozenset(self._packages),
-            unidentified={**earlier, **more},
+            unidentified={**previous, **updated},
         )
 
     def _known_releases(self) -> set[tuple[str, str]]:
-        """Returns the pairs of ecosystem and release that no node has invented."""
+        """Returns the (ecosystem, release) pairs that are known independently of node reports."""
         return {(name, "") for name in ("", *ECOSYSTEMS)} | {
             (name, release + minor)
             for name, feed in self._feeds.feeds().items()
@@ -199,12 +219,12 @@ class Matcher:
                         self._evaluate(advisory, key, added[key])
 
     def _name_vulnerabilities(self) -> None:
-        """Rebuilds the vulnerabilities of the touched advisories, and of those that have another name by them."""
+        """Rebuilds the vulnerabilities of changed advisories, and of advisories that were regrouped as a result."""
         stale = set[str]()
         while self._touched:
             key, touched = self._touched.popitem()
             package = self._packages[key]
-            names = vulnerability_names([each.advisory for each in package.evaluated.values()])
+            names = vulnerability_names([result.advisory for result in package.evaluated.values()])
             for id_ in touched.union(id_ for id_, _ in names.items() - package.names.items()):
                 for name in package.names.get(id_, ()):
                     self._sources[name].remove((id_, key))
@@ -227,56 +247,74 @@ class Matcher:
             modified_ms=self._modified_ms.copy(),
         )
 
-    def _vulnerability(self, name: str) -> Matched | None:
-        verdicts: Mapping[int, Verdict] = {}
+    def _vulnerability(self, name: str) -> MatchedVulnerability | None:
+        verdicts: Mapping[int, MatchVerdict] = {}
         ids, summaries = set[str](), []
         sources = sorted(self._sources[name])
-        of_any_stream = {
-            c for id_, key in sources for c in self._packages[key].evaluated[id_].of_update_stream
+        all_stream_components = {
+            component
+            for id_, key in sources
+            for component in self._packages[key].evaluated[id_].of_update_stream
         }
         for id_, key in sources:
             package = self._packages[key]
-            advisory, own, of_stream = package.evaluated[id_]
-            # Red Hat has one advisory for each stream. That of the main stream does not know the others' lower fixes.
-            if doubted := {
-                c: Verdict(Status.UNKNOWN, "", own[c].severity, Doubt.OTHER_STREAM)
-                for c in of_any_stream.difference(of_stream)
-                if c in own
+            advisory, new_verdicts, stream_components = package.evaluated[id_]
+            # Red Hat publishes one advisory per stream. The main stream's advisory omits fixes backported to other
+            # streams, so its verdict is unreliable for their builds.
+            if uncertain := {
+                component: MatchVerdict(
+                    MatchStatus.UNKNOWN,
+                    "",
+                    new_verdicts[component].severity,
+                    UnknownReason.OTHER_STREAM,
+                )
+                for component in all_stream_components.difference(stream_components)
+                if component in new_verdicts
             }:
-                own = {**own, **doubted}
-            # The other CVEs of an advisory are other vulnerabilities, and its summary is about all of them.
+                new_verdicts = {**new_verdicts, **uncertain}
+            # If an advisory covers several CVEs, they are not aliases, and its summary is not specific to this CVE.
             is_shared = len(package.names[id_]) > 1
             ids.update((id_,) if is_shared else advisory.ids)
             summaries.append((not advisory.summary, is_shared, id_, advisory.summary))
             if verdicts:
                 scheme = ECOSYSTEMS[key.ecosystem].type
-                both = {c: joined(verdicts[c], own[c], scheme) for c in own if c in verdicts}
-                own = {**verdicts, **own, **both}
-            verdicts = own
+                merged = {
+                    component: merge_verdicts(verdicts[component], new_verdicts[component], scheme)
+                    for component in new_verdicts
+                    if component in verdicts
+                }
+                new_verdicts = {**verdicts, **new_verdicts, **merged}
+            verdicts = new_verdicts
         if not verdicts:
             return None
-        return rated((name, *sorted(ids - {name})), min(summaries)[-1], verdicts, verdicts.values())
+        return rate_vulnerability(
+            (name, *sorted(ids - {name})), min(summaries)[-1], verdicts, verdicts.values()
+        )
 
     def _extended(
-        self, known: Mapping[_K, Bits], components: Mapping[_K, Sequence[int]], documents: int
+        self, masks: Mapping[_K, Bits], components: Mapping[_K, Sequence[int]], documents: int
     ) -> dict[_K, Bits]:
-        """Returns the documents that contain each group of components. Only the new documents are read."""
+        """Extends each component group's mask of containing SBOMs to cover newly indexed SBOMs."""
         first = self._matches.documents
-        none = np.zeros(first, np.bool_)
+        empty_mask = np.zeros(first, np.bool_)
         return {
-            key: np.append(known.get(key, none), documents_with(self._sboms, ids, first, documents))
+            key: np.append(
+                masks.get(key, empty_mask), documents_with(self._sboms, ids, first, documents)
+            )
             for key, ids in components.items()
         }
 
 
-def _origin_of(component: Component, key: PackageKey | None) -> Origin:
+def _package_origin(component: Component, key: PackageKey | None) -> PackageOrigin:
     if key is not None:
-        return Origin(key.ecosystem, component.distro_release, doubt_about(component))
+        return PackageOrigin(key.ecosystem, component.distro_release, find_metadata_gap(component))
     package = component.package
     if package.type in DISTRIBUTION_TYPES:
-        return Origin(f"pkg:{package.type}/{package.namespace}".rstrip("/"), "", None)
-    return Origin("", "", Doubt.NO_ECOSYSTEM)
+        return PackageOrigin(f"pkg:{package.type}/{package.namespace}".rstrip("/"), "", None)
+    return PackageOrigin("", "", UnknownReason.NO_ECOSYSTEM)
 
 
 def _batches(texts: Sequence[str]) -> Iterator[Sequence[str]]:
-    return (texts[start : start + READ_AT_ONCE] for start in range(0, len(texts), READ_AT_ONCE))
+    return (
+        texts[start : start + READ_BATCH_SIZE] for start in range(0, len(texts), READ_BATCH_SIZE)
+    )

@@ -1,4 +1,4 @@
-"""The result of matching: which versions of packages have which vulnerabilities. It knows nothing of nodes."""
+"""The result of matching: the vulnerabilities of each package version, independent of any node."""
 
 from __future__ import annotations
 
@@ -10,91 +10,101 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.features.advisories.osv.ecosystems import PackageKey
-from controller.features.advisories.osv.evaluation import Doubt, Status, Verdict
+from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, UnknownReason
 from controller.features.advisories.osv.ranges import version_key
-from controller.features.advisories.osv.severity import Level, Severity
+from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.sbom import Component
 
-#: What nobody has rated may be severe, so it comes before what is known to be mild.
+#: An unrated vulnerability may be severe, so UNKNOWN sorts before LOW.
 WORST_FIRST: Final = (
-    Level.CRITICAL,
-    Level.HIGH,
-    Level.MEDIUM,
-    Level.UNKNOWN,
-    Level.LOW,
-    Level.UNIMPORTANT,
+    SeverityLevel.CRITICAL,
+    SeverityLevel.HIGH,
+    SeverityLevel.MEDIUM,
+    SeverityLevel.UNKNOWN,
+    SeverityLevel.LOW,
+    SeverityLevel.UNIMPORTANT,
 )
 
 
-class Matched(NamedTuple):
+class MatchedVulnerability(NamedTuple):
     """A vulnerability, and the components that it affects or may affect."""
 
-    #: Sorts the worst first. No two vulnerabilities have the same.
+    #: A unique sort key that puts the most severe vulnerability first.
     order: str
     id: str
-    #: All its ids, `id` first.
+    #: `id`, followed by its aliases.
     ids: tuple[str, ...]
     summary: str
-    #: By the component's id in the SBOM index.
-    verdicts: Mapping[int, Verdict]
-    #: The worst of the verdicts that are not suppressed. `NOT_AFFECTED`: all are.
-    status: Status
-    #: The worst among the verdicts of that status.
-    severity: Severity
-    #: Whether one of them names a fixed version.
+    #: Keyed by component ID in the SBOM index.
+    verdicts: Mapping[int, MatchVerdict]
+    #: The worst status among unsuppressed verdicts, or `NOT_AFFECTED` if all verdicts are suppressed.
+    status: MatchStatus
+    #: The highest severity among the verdicts with that status.
+    severity: SeverityRating
+    #: Whether any verdict with that status has a fixed version.
     has_fix: bool
 
 
-def rated(
-    ids: tuple[str, ...], summary: str, verdicts: Mapping[int, Verdict], counted: Iterable[Verdict]
-) -> Matched:
-    """Returns a vulnerability with at least one verdict. `counted` are those that are not suppressed."""
-    distinct = set(counted)
-    status = max([each.status for each in distinct], default=Status.NOT_AFFECTED)
-    worst = [each for each in distinct if each.status is status] or verdicts.values()
-    severity = min([each.severity for each in worst], key=_place_of)
-    level, score = _place_of(severity)
-    order = f"{Status.AFFECTED - status}{level}{score:03}{ids[0]}"
-    has_fix = any(each.fixed_version for each in worst)
-    return Matched(order, ids[0], ids, summary, verdicts, status, severity, has_fix)
+def rate_vulnerability(
+    ids: tuple[str, ...],
+    summary: str,
+    verdicts: Mapping[int, MatchVerdict],
+    unsuppressed: Iterable[MatchVerdict],
+) -> MatchedVulnerability:
+    """Builds a matched vulnerability, deriving its status, severity and sort key from its verdicts.
+
+    Args:
+        ids: The primary ID, followed by its aliases.
+        summary: A one-line description.
+        verdicts: All verdicts, keyed by component ID. Must not be empty.
+        unsuppressed: The verdicts to which no suppression applies.
+    """
+    distinct = set(unsuppressed)
+    status = max([verdict.status for verdict in distinct], default=MatchStatus.NOT_AFFECTED)
+    worst = [verdict for verdict in distinct if verdict.status is status] or verdicts.values()
+    severity = min([verdict.severity for verdict in worst], key=_severity_sort_key)
+    level, score = _severity_sort_key(severity)
+    order = f"{MatchStatus.AFFECTED - status}{level}{score:03}{ids[0]}"
+    has_fix = any(verdict.fixed_version for verdict in worst)
+    return MatchedVulnerability(order, ids[0], ids, summary, verdicts, status, severity, has_fix)
 
 
-def _place_of(severity: Severity) -> tuple[int, int]:
+def _severity_sort_key(severity: SeverityRating) -> tuple[int, int]:
     return WORST_FIRST.index(severity.level), 100 - round(severity.score * 10)
 
 
-def joined(first: Verdict, second: Verdict, scheme: str) -> Verdict:
-    """Returns what two advisories of one vulnerability mean for a component. Only the higher fix satisfies both."""
-    worse = max(first, second, key=lambda each: each.status)
-    fixes = [each.fixed_version for each in (first, second) if each.fixed_version]
-    fixed = max(fixes, key=lambda each: version_key(scheme, each), default="")
-    return Verdict(worse.status, fixed, max(first.severity, second.severity), worse.doubt)
+def merge_verdicts(first: MatchVerdict, second: MatchVerdict, scheme: str) -> MatchVerdict:
+    """Merges two advisories' verdicts on a component, keeping the worse status and the higher fixed version."""
+    worse = max(first, second, key=lambda verdict: verdict.status)
+    fixes = [verdict.fixed_version for verdict in (first, second) if verdict.fixed_version]
+    fixed = max(fixes, key=lambda version: version_key(scheme, version), default="")
+    return MatchVerdict(worse.status, fixed, max(first.severity, second.severity), worse.doubt)
 
 
-class Origin(NamedTuple):
-    """What decides whether a feed can rule out vulnerabilities of a package."""
+class PackageOrigin(NamedTuple):
+    """The properties of a package that determine whether a feed covers it."""
 
-    #: The ecosystem; or the name of a distribution that has none. Empty: neither.
+    #: The OSV ecosystem, or the name of an unsupported distribution. Empty for other unsupported packages.
     ecosystem: str
     release: str
-    doubt: Doubt | None
+    doubt: UnknownReason | None
 
 
 @dataclass(frozen=True, slots=True)
 class Matches:
-    """What was matched up to one moment. It never changes. Arrays are indexed by document number."""
+    """An immutable snapshot of matching results. Arrays are indexed by SBOM document number."""
 
-    #: The number of documents. Later ones are not matched.
+    #: The number of matched SBOMs. Documents with this number or higher are not matched yet.
     documents: int = 0
     components: Mapping[int, Component] = field(default_factory=dict)
-    #: By id. Only those with a verdict.
-    vulnerabilities: Mapping[str, Matched] = field(default_factory=dict)
-    #: The packages of the components, and by id when each of their advisories was modified.
+    #: The vulnerabilities that have at least one verdict, keyed by ID.
+    vulnerabilities: Mapping[str, MatchedVulnerability] = field(default_factory=dict)
+    #: The matched packages, and the modification times of their advisories, keyed by advisory ID.
     packages: Set[PackageKey] = frozenset()
     modified_ms: Mapping[str, int] = field(default_factory=dict)
-    #: The documents with packages of each origin.
-    origins: Mapping[Origin, npt.NDArray[np.bool_]] = field(default_factory=dict)
-    #: The documents that list all packages of a type.
+    #: For each origin, a mask of the SBOMs that contain its packages.
+    origins: Mapping[PackageOrigin, npt.NDArray[np.bool_]] = field(default_factory=dict)
+    #: For each package type, a mask of the SBOMs that list all packages of that type.
     covering: Mapping[str, npt.NDArray[np.bool_]] = field(default_factory=dict)
-    #: By name in lower case, the components that no advisory can name, such as those without a package URL.
+    #: The IDs of components that cannot be matched (such as those without a package URL), keyed by lowercase name.
     unidentified: Mapping[str, tuple[int, ...]] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Turns a survey into the messages of the API. All functions that take a survey block."""
+"""Converts survey results to API messages. All functions that take a survey block."""
 
 from __future__ import annotations
 
@@ -6,40 +6,43 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from controller.features.advisories.matching.lookup import Named
-from controller.features.advisories.matching.matches import Matched, rated
-from controller.features.advisories.matching.survey import Finding, Survey
-from controller.features.advisories.osv.evaluation import Status
-from controller.features.advisories.osv.severity import Level, Severity
+from controller.features.advisories.matching.lookup import AdvisoryLookup
+from controller.features.advisories.matching.matches import MatchedVulnerability, rate_vulnerability
+from controller.features.advisories.matching.survey import Survey, VulnerabilityFinding
+from controller.features.advisories.osv.evaluation import MatchStatus
+from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.exposure import RANK
 from controller.fleet.facts import optional_timestamp
 from souverix.v1 import supply_chain_pb2, vulnerability_pb2
 
-#: Limits of the lists in a message. With them, a page of a hundred vulnerabilities is far below a megabyte.
+#: These limits on repeated fields keep a page of 100 vulnerabilities well below one megabyte.
 MAX_ALIASES: Final = 32
 MAX_FINDINGS: Final = 32
 MAX_GAPS: Final = 64
 
-#: The value of the API for each level.
-SEVERITIES: Final[dict[Level, supply_chain_pb2.VulnerabilitySeverity]] = {
-    level: getattr(supply_chain_pb2, f"VULNERABILITY_SEVERITY_{level.name}") for level in Level
+#: Maps severity levels to API enum values.
+SEVERITIES: Final[dict[SeverityLevel, supply_chain_pb2.VulnerabilitySeverity]] = {
+    level: getattr(supply_chain_pb2, f"VULNERABILITY_SEVERITY_{level.name}")
+    for level in SeverityLevel
 }
 
 
-def counts_of(vulnerabilities: Iterable[Matched]) -> vulnerability_pb2.VulnerabilityCounts:
-    """Counts the vulnerabilities of a survey."""
+def count_vulnerabilities(
+    vulnerabilities: Iterable[MatchedVulnerability],
+) -> vulnerability_pb2.VulnerabilityCounts:
+    """Counts vulnerabilities by severity. Undecided and suppressed vulnerabilities are counted separately."""
     counts = Counter[str]()
-    pairs = Counter((each.status, each.severity.level) for each in vulnerabilities)
+    pairs = Counter((matched.status, matched.severity.level) for matched in vulnerabilities)
     for (status, level), count in pairs.items():
-        if status is Status.AFFECTED:
+        if status is MatchStatus.AFFECTED:
             counts[level.name.lower() if level else "unknown_severity"] += count
         else:
-            counts["undecided" if status is Status.UNKNOWN else "suppressed"] += count
+            counts["undecided" if status is MatchStatus.UNKNOWN else "suppressed"] += count
     return vulnerability_pb2.VulnerabilityCounts(**counts)
 
 
-def coverage_of(survey: Survey) -> vulnerability_pb2.AdvisoryCoverage:
-    """Returns what a survey rests on, and what it leaves open."""
+def coverage_message(survey: Survey) -> vulnerability_pb2.AdvisoryCoverage:
+    """Describes the feeds that a survey used, and its coverage gaps."""
     return vulnerability_pb2.AdvisoryCoverage(
         feeds=survey.feeds,
         gaps=survey.gaps()[:MAX_GAPS],
@@ -51,55 +54,82 @@ def coverage_of(survey: Survey) -> vulnerability_pb2.AdvisoryCoverage:
 
 
 def vulnerability_message(
-    survey: Survey, matched: Matched, findings: Sequence[Finding], *, include_suppressed: bool
+    survey: Survey,
+    matched: MatchedVulnerability,
+    findings: Sequence[VulnerabilityFinding],
+    *,
+    include_suppressed: bool,
 ) -> vulnerability_pb2.Vulnerability:
-    """Returns a vulnerability with its findings, of which there is at least one."""
-    counted = [each for each in findings if each.suppression is None]
-    verdicts = dict(enumerate(each.verdict for each in findings))
-    severity = rated(matched.ids, "", verdicts, (each.verdict for each in counted)).severity
-    message = _described(matched.ids, matched.summary, severity)
-    message.exposure = max((each.exposure for each in findings), key=lambda each: int(RANK[each]))
-    message.affected_nodes = survey.nodes(each for each in counted if each.is_affected)
-    not_suppressed = survey.nodes(counted)
-    message.unknown_nodes = not_suppressed - message.affected_nodes
-    message.suppressed_nodes = survey.nodes(findings) - not_suppressed
-    shown = sorted(
-        findings if include_suppressed else counted,
-        key=lambda each: (-RANK[each.exposure], -len(each.uses), each.package, each.artifact),
+    """Builds the API message for a vulnerability and its findings.
+
+    Args:
+        survey: The survey in which affected nodes are counted.
+        matched: The vulnerability.
+        findings: The vulnerability's findings in the survey. Must not be empty.
+        include_suppressed: Whether to list suppressed findings. Their nodes are counted either way.
+    """
+    unsuppressed = [finding for finding in findings if finding.suppression is None]
+    verdicts = dict(enumerate(finding.verdict for finding in findings))
+    severity = rate_vulnerability(
+        matched.ids, "", verdicts, (finding.verdict for finding in unsuppressed)
+    ).severity
+    message = _base_message(matched.ids, matched.summary, severity)
+    message.exposure = max(
+        (finding.exposure for finding in findings), key=lambda exposure: int(RANK[exposure])
     )
-    message.finding_count = len(shown)
-    for each in shown[:MAX_FINDINGS]:
+    message.affected_nodes = survey.nodes(
+        finding for finding in unsuppressed if finding.is_affected
+    )
+    unsuppressed_nodes = survey.nodes(unsuppressed)
+    message.unknown_nodes = unsuppressed_nodes - message.affected_nodes
+    message.suppressed_nodes = survey.nodes(findings) - unsuppressed_nodes
+    sorted_findings = sorted(
+        findings if include_suppressed else unsuppressed,
+        key=lambda finding: (
+            -RANK[finding.exposure],
+            -len(finding.uses),
+            finding.package,
+            finding.artifact,
+        ),
+    )
+    message.finding_count = len(sorted_findings)
+    for finding in sorted_findings[:MAX_FINDINGS]:
         message.findings.add(
-            purl=each.purl,
-            component=each.component,
-            artifact=each.artifact,
-            exposure=each.exposure,
-            reason=each.verdict.doubt,
-            fixed_version=each.fixed_version,
-            severity=SEVERITIES[each.severity.level],
-            nodes=survey.nodes([each]),
-            suppression=each.suppression,
+            purl=finding.purl,
+            component=finding.component,
+            artifact=finding.artifact,
+            exposure=finding.exposure,
+            reason=finding.verdict.doubt,
+            fixed_version=finding.fixed_version,
+            severity=SEVERITIES[finding.severity.level],
+            nodes=survey.nodes([finding]),
+            suppression=finding.suppression,
         )
     return message
 
 
-def message_without_findings(named: Named, name: str) -> vulnerability_pb2.Vulnerability:
-    """Returns what the advisories say about one of the vulnerabilities that an id names."""
+def message_without_findings(lookup: AdvisoryLookup, name: str) -> vulnerability_pb2.Vulnerability:
+    """Builds the API message for the vulnerability `name` from its advisories alone."""
     advisories = sorted(
-        (each for each in named.advisories if name in each.ids),
-        key=lambda each: (each.is_withdrawn, len(each.upstream), each.id),
+        (advisory for advisory in lookup.advisories if name in advisory.ids),
+        key=lambda advisory: (advisory.is_withdrawn, len(advisory.upstream), advisory.id),
     )
-    aliases = {id_ for each in advisories for id_ in (each.id, *each.aliases)} - {name}
-    entries = (entry for each in advisories for some in each.entries.values() for entry in some)
-    return _described(
+    aliases = {id_ for advisory in advisories for id_ in (advisory.id, *advisory.aliases)} - {name}
+    entries = (
+        entry
+        for advisory in advisories
+        for package_entries in advisory.entries.values()
+        for entry in package_entries
+    )
+    return _base_message(
         (name, *sorted(aliases)),
-        next((each.summary for each in advisories if each.summary), ""),
-        max((entry.severity for entry in entries), default=Severity()),
+        next((advisory.summary for advisory in advisories if advisory.summary), ""),
+        max((entry.severity for entry in entries), default=SeverityRating()),
     )
 
 
-def _described(
-    ids: Sequence[str], summary: str, severity: Severity
+def _base_message(
+    ids: Sequence[str], summary: str, severity: SeverityRating
 ) -> vulnerability_pb2.Vulnerability:
     return vulnerability_pb2.Vulnerability(
         id=ids[0],

@@ -1,4 +1,4 @@
-"""Reads which documents contain which components, for many at once. All functions block on the SBOM index."""
+"""Bulk queries on the SBOM index's posting lists, which map components to documents. All functions block."""
 
 from __future__ import annotations
 
@@ -10,49 +10,51 @@ import numpy.typing as npt
 
 from controller.features.supply.sboms.store import MAP_BYTES, SEGMENT, Bits, SbomStore
 
-Numbers = npt.NDArray[np.int64]
+IntArray = npt.NDArray[np.int64]
 
 
 def documents_with(store: SbomStore, components: Sequence[int], first: int, end: int) -> Bits:
-    """Tells for each document from `first` to before `end` whether it contains one of some components."""
+    """Returns a mask over the documents in `range(first, end)` that marks those containing any of `components`."""
     segments = range(first // SEGMENT, end // SEGMENT + 1)
-    found = np.zeros((len(segments), SEGMENT), np.bool_)
+    mask = np.zeros((len(segments), SEGMENT), np.bool_)
     for rows in store.postings(components, segments):
         grouped = defaultdict(list)
         for _, segment, members in rows:
             grouped[segment - segments.start, len(members) == MAP_BYTES].append(members)
         for (segment, is_bitmap), stored in grouped.items():
             if is_bitmap:
-                union = np.bitwise_or.reduce(_bitmaps(stored))
-                found[segment] |= np.unpackbits(union, bitorder="little").view(np.bool_)
+                union = np.bitwise_or.reduce(_decode_bitmaps(stored))
+                mask[segment] |= np.unpackbits(union, bitorder="little").view(np.bool_)
             else:
-                found[segment, _lists(stored)] = True
-    return found.reshape(-1)[first % SEGMENT :][: end - first]
+                mask[segment, _decode_lists(stored)] = True
+    return mask.reshape(-1)[first % SEGMENT :][: end - first]
 
 
-def components_in(store: SbomStore, components: Iterable[int], documents: Numbers) -> set[int]:
-    """Returns those components that one of some documents contains."""
+def components_in(store: SbomStore, components: Iterable[int], documents: IntArray) -> set[int]:
+    """Returns the subset of `components` that appear in any of `documents`."""
     segments = int(documents.max(initial=0)) // SEGMENT + 1
     selected = np.zeros((segments, SEGMENT), np.bool_)
     selected.reshape(-1)[documents] = True
-    wanted, found = set(components), set[int]()
+    candidate_ids, present_ids = set(components), set[int]()
     # Most components are found in the first segment, and are not read again.
     for segment in np.flatnonzero(selected.any(axis=1)).tolist():
         bits = selected[segment]
-        for rows in store.postings(sorted(wanted - found), range(segment, segment + 1)):
-            if maps := {id_: each for id_, _, each in rows if len(each) == MAP_BYTES}:
-                shared = _bitmaps(maps.values()) & np.packbits(bits, bitorder="little")
-                found.update(np.array(list(maps))[shared.any(axis=1)].tolist())
-            if lists := {id_: each for id_, _, each in rows if len(each) != MAP_BYTES}:
+        for rows in store.postings(
+            sorted(candidate_ids - present_ids), range(segment, segment + 1)
+        ):
+            if bitmaps := {id_: members for id_, _, members in rows if len(members) == MAP_BYTES}:
+                shared = _decode_bitmaps(bitmaps.values()) & np.packbits(bits, bitorder="little")
+                present_ids.update(np.array(list(bitmaps))[shared.any(axis=1)].tolist())
+            if lists := {id_: members for id_, _, members in rows if len(members) != MAP_BYTES}:
                 starts = np.cumsum([0, *map(len, lists.values())])[:-1] // 2
-                is_found = np.logical_or.reduceat(bits[_lists(lists.values())], starts)
-                found.update(np.array(list(lists))[is_found].tolist())
-    return found
+                is_found = np.logical_or.reduceat(bits[_decode_lists(lists.values())], starts)
+                present_ids.update(np.array(list(lists))[is_found].tolist())
+    return present_ids
 
 
-def _bitmaps(stored: Iterable[bytes]) -> npt.NDArray[np.uint8]:
+def _decode_bitmaps(stored: Iterable[bytes]) -> npt.NDArray[np.uint8]:
     return np.frombuffer(b"".join(stored), np.uint8).reshape(-1, MAP_BYTES)
 
 
-def _lists(stored: Iterable[bytes]) -> npt.NDArray[np.uint16]:
+def _decode_lists(stored: Iterable[bytes]) -> npt.NDArray[np.uint16]:
     return np.frombuffer(b"".join(stored), np.uint16)

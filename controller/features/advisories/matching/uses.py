@@ -1,4 +1,4 @@
-"""Lists where SBOMs are in use: on which node, for its host or for which release."""
+"""Builds the table of SBOM uses. A use links a node to the SBOM of its host OS or of one installed release."""
 
 from __future__ import annotations
 
@@ -8,95 +8,103 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from controller.features.advisories.matching.postings import Numbers
+from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.vex.products import HOST, Product
 from controller.features.supply.sboms.exposure import NodeDocuments
 from controller.fleet.supply.installed import InstalledComponent
 from controller.readmodel.columns import NodeColumns
 
-#: Groups of nodes whose releases are looked up before other tasks may run. One takes some microseconds.
+#: The number of node groups resolved before yielding to the event loop. Each group takes a few microseconds.
 GROUPS_PER_SLICE: Final = 200
 
 
-class Place(NamedTuple):
-    """The hosts of a domain, or one release in a domain. What is suppressed depends on nothing else."""
+class SbomLocation(NamedTuple):
+    """Either the hosts of a domain or one release in a domain. The location determines which suppressions apply."""
 
     domain: str
     product: Product = HOST
     component: str = ""
-    #: Name of the release's artifact, its version, and its SBOM's digest. Empty: a host, or there is none.
+    #: The release's artifact name, version and SBOM digest. Empty for hosts, or if unknown.
     artifact: str = ""
     version: str = ""
     sbom_digest: str = ""
 
 
-class Uses(NamedTuple):
-    """A table with one entry for each host and each component. A node's host comes before its components."""
+class SbomUses(NamedTuple):
+    """A columnar table with one entry per host and installed component. A node's host precedes its components."""
 
-    #: Document numbers, or values in their place.
-    documents: Numbers
-    #: The nodes' rows in the columns.
-    rows: Numbers
-    #: Indices into `places`.
-    place_codes: Numbers
-    places: Sequence[Place]
-    #: 0 for a release on its own. All rows are 0 then.
+    #: SBOM document numbers, or negative sentinels such as `NO_SBOM`.
+    documents: IntArray
+    #: The nodes' rows in the node table.
+    rows: IntArray
+    #: Indices into `locations`.
+    place_codes: IntArray
+    places: Sequence[SbomLocation]
+    #: The number of nodes. In a release survey, this count and all `rows` are 0.
     nodes: int = 0
-    #: When the oldest SBOM of a host was collected. None: no host has one.
+    #: When the oldest host SBOM was collected, or None if no host has an SBOM.
     oldest_sbom_ms: int | None = None
 
 
-def release_uses(contents: Sequence[tuple[int, Place]]) -> Uses:
-    """Returns the uses of a release on its own, from the document and the place of each platform."""
+def release_uses(contents: Sequence[tuple[int, SbomLocation]]) -> SbomUses:
+    """Builds the table for a release survey from one (document number, location) pair per platform."""
     documents = np.array([document for document, _ in contents], np.int64)
-    places = [place for _, place in contents]
-    return Uses(documents, np.zeros_like(documents), np.arange(len(places)), places)
+    locations = [location for _, location in contents]
+    return SbomUses(documents, np.zeros_like(documents), np.arange(len(locations)), locations)
 
 
 async def node_uses(
     columns: NodeColumns,
     documents: NodeDocuments,
-    rows: Numbers,
-    releases_of: Callable[[str, tuple[InstalledComponent, ...]], Iterable[tuple[int, Place]]],
-) -> Uses:
-    """Returns the uses on the nodes in some rows, as they are at the call.
+    rows: IntArray,
+    resolve_releases: Callable[
+        [str, tuple[InstalledComponent, ...]], Iterable[tuple[int, SbomLocation]]
+    ],
+) -> SbomUses:
+    """Builds the table of SBOM uses for a set of nodes, as of the time of the call.
 
-    `releases_of` gives document and place of each component. It is called once for all nodes of a domain that have
-    the same components.
+    Args:
+        columns: The node table.
+        documents: Provides each node's host SBOM.
+        rows: The rows of the nodes to include.
+        resolve_releases: Returns (document number, location) for each installed component. Called once per distinct
+            combination of domain and components.
     """
     domains, installed = (list(columns.values[name].values) for name in ("domain", "installed"))
     domain_codes = columns.column("domain", rows).astype(np.int64)
     keys = columns.column("installed", rows).astype(np.int64) * len(domains) + domain_codes
     hosts, oldest_ms = documents.hosts(rows)
-    groups, group_of = await asyncio.to_thread(lambda: np.unique(keys, return_inverse=True))
-    places = [Place(domain) for domain in domains]
-    codes: dict[Place, int] = {}
+    groups, group_by_node = await asyncio.to_thread(lambda: np.unique(keys, return_inverse=True))
+    locations = [SbomLocation(domain) for domain in domains]
+    codes: dict[SbomLocation, int] = {}
     members, starts = [], [0]
     for key in groups.tolist():
         installed_code, domain_code = divmod(key, len(domains))
-        for document, place in releases_of(domains[domain_code], installed[installed_code]):
-            members.append((document, len(places) + codes.setdefault(place, len(codes))))
+        for document, location in resolve_releases(domains[domain_code], installed[installed_code]):
+            members.append((document, len(locations) + codes.setdefault(location, len(codes))))
         starts.append(len(members))
         if len(starts) % GROUPS_PER_SLICE == 0:
             await asyncio.sleep(0)
 
-    def table() -> Uses:
-        releases = np.array(members, np.int64).reshape(-1, 2)[spans(np.array(starts), group_of)]
-        return Uses(
+    def build_table() -> SbomUses:
+        releases = np.array(members, np.int64).reshape(-1, 2)[
+            concatenate_ranges(np.array(starts), group_by_node)
+        ]
+        return SbomUses(
             np.append(hosts, releases[:, 0]),
-            np.append(rows, rows.repeat(np.diff(starts)[group_of])),
+            np.append(rows, rows.repeat(np.diff(starts)[group_by_node])),
             np.append(domain_codes, releases[:, 1]),
-            [*places, *codes],
+            [*locations, *codes],
             len(rows),
             oldest_ms,
         )
 
-    return await asyncio.to_thread(table)
+    return await asyncio.to_thread(build_table)
 
 
-def spans(starts: Numbers, chosen: Numbers) -> Numbers:
-    """Returns the numbers from `starts[i]` to before `starts[i + 1]`, for each chosen `i` in turn."""
-    first = starts[chosen]
-    lengths = starts[chosen + 1] - first
-    numbers: Numbers = (first - lengths.cumsum() + lengths).repeat(lengths)
+def concatenate_ranges(starts: IntArray, indices: IntArray) -> IntArray:
+    """Concatenates `range(starts[i], starts[i + 1])` for every `i` in `indices`."""
+    first = starts[indices]
+    lengths = starts[indices + 1] - first
+    numbers: IntArray = (first - lengths.cumsum() + lengths).repeat(lengths)
     return numbers + np.arange(len(numbers))

@@ -1,1 +1,1 @@
-"""Reads advisories in the OSV format, and decides whether one affects a component. No module here does I/O."""
+"""Parses OSV advisories, and determines whether they affect a component. This package performs no I/O."""

@@ -1,7 +1,11 @@
-"""Decides whether an advisory affects a component: yes, no, or unknown with a reason.
+"""Determines whether an advisory affects a component: yes, no, or unknown with a reason.
 
-The entries for the component's package and release are evaluated by OSV's algorithm. The answer is unknown where that
-algorithm says "affected", but the entry may be about something else: another release, module stream or numbering.
+The entries for the component's package and release are evaluated with the algorithm from the OSV schema ("Evaluation").
+A component is reported as affected only if the entry definitely applies to it. If the entry may refer to a different
+release, module stream or version numbering, the result is unknown.
+
+For example, a Debian 12 entry is fixed in 3.0.11. Version 3.0.9 is affected on Debian 12, not affected by this entry on
+Debian 11, and unknown if the SBOM does not specify the Debian release.
 """
 
 from __future__ import annotations
@@ -15,181 +19,193 @@ from typing import Final, NamedTuple
 from controller.features.advisories.osv.ecosystems import (
     ECOSYSTEMS,
     PackageKey,
-    ecosystem_of,
+    package_ecosystem,
     package_key,
 )
 from controller.features.advisories.osv.ranges import (
     PARSED_CACHE_SIZE,
     Interval,
-    intervals_of,
+    affected_intervals,
     version_key,
 )
-from controller.features.advisories.osv.records import Advisory, Entry
-from controller.features.advisories.osv.severity import Severity
+from controller.features.advisories.osv.records import Advisory, AffectedEntry
+from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.supply.sboms.distributions import is_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, missing_namespace
 from controller.features.supply.sboms.sbom import Component
 
 
-class Status(enum.IntEnum):
-    """The three answers. Of several, `max` gives the one that counts."""
+class MatchStatus(enum.IntEnum):
+    """Whether a component is affected. Ordered so that `max` returns the worst status."""
 
     NOT_AFFECTED = 0
     UNKNOWN = 1
     AFFECTED = 2
 
 
-class Doubt(enum.StrEnum):
-    """Why an answer is unknown. The values are for people."""
+class UnknownReason(enum.StrEnum):
+    """Why a match status is unknown. The values are shown to users."""
 
-    NO_ECOSYSTEM = "advisories cannot be matched for this kind of package"
-    NO_SOURCE = "the SBOM does not name the source package"
-    NO_NAMESPACE = "the SBOM does not name the package's group or vendor"
-    NO_RELEASE = "the SBOM does not name the release of the distribution"
+    NO_ECOSYSTEM = "advisory matching is not supported for this package type"
+    NO_SOURCE = "the SBOM does not specify the source package"
+    NO_NAMESPACE = "the SBOM does not specify the package's group or vendor"
+    NO_RELEASE = "the SBOM does not specify the distribution release"
     BAD_VERSION = "the package's version cannot be compared"
     BAD_RANGE = "the advisory's versions cannot be compared"
-    CUSTOM_RANGE = "the advisory's versions are not those of the module"
-    OTHER_STREAM = "the advisory may be about another module stream or product"
+    CUSTOM_RANGE = "the advisory and the module use different version numbering"
+    OTHER_STREAM = "the advisory may apply to a different module stream or product"
 
 
-class Verdict(NamedTuple):
-    """What one advisory means for one component."""
+class MatchVerdict(NamedTuple):
+    """The result of evaluating one advisory against one component."""
 
-    status: Status
-    #: If affected: the lowest fix that the advisory does not affect. Empty: it names none. Where advisories name source
-    #: packages, it is a version of the source.
+    status: MatchStatus
+    #: For an affected component, the lowest fixed version that is not itself affected, or empty if there is none. In
+    #: ecosystems whose advisories refer to source packages, this is a source version.
     fixed_version: str = ""
-    #: Set unless the component is not affected.
-    severity: Severity = Severity()
+    #: Set if the status is affected or unknown.
+    severity: SeverityRating = SeverityRating()
     #: Set if the status is unknown.
-    doubt: Doubt | None = None
+    doubt: UnknownReason | None = None
 
 
-NOT_AFFECTED: Final = Verdict(Status.NOT_AFFECTED)
+NOT_AFFECTED: Final = MatchVerdict(MatchStatus.NOT_AFFECTED)
 
-#: The first two numbers of an RPM version. No module stream is narrower.
+#: Matches the major and minor number of an RPM version. No module stream is more specific than that.
 _SERIES: Final = re.compile(r"(?:\d+:)?(\d+(?:\.\d+)?)")
 
 
-def evaluate(advisory: Advisory, component: Component) -> Verdict:
-    """Returns what an advisory means for a component. See `doubt_about` for components that it may fail to name."""
-    key, version = _named(component)
-    if key is None or advisory.is_withdrawn or not (named := advisory.entries.get(key)):
+def evaluate(advisory: Advisory, component: Component) -> MatchVerdict:
+    """Evaluates an advisory against a component. See `find_metadata_gap` for causes of false negatives."""
+    key, version = _key_and_version(component)
+    if key is None or advisory.is_withdrawn or not (package_entries := advisory.entries.get(key)):
         return NOT_AFFECTED
     scheme, release = component.package.type, component.distro_release
-    entries = [each for each in named if is_release(release, each.stream.release) is not False]
-    verdicts = _verdicts(entries, scheme, release, version)
+    entries = [
+        entry for entry in package_entries if is_release(release, entry.stream.release) is not False
+    ]
+    verdicts = _evaluate_entries(entries, scheme, release, version)
     if not verdicts:
         return NOT_AFFECTED
     if len(entries) == len(entries[0].ranges) == 1 and not entries[0].versions:
-        return verdicts[0]  # Nothing else can affect its fix.
-    worst = max(verdicts, key=lambda each: (each.status, each.severity))
+        return verdicts[0]  # With a single range, the fixed version cannot be affected.
+    worst = max(verdicts, key=lambda verdict: (verdict.status, verdict.severity))
     fixed = _lowest_fix(entries, scheme, release, verdicts)
-    return Verdict(worst.status, fixed, worst.severity, worst.doubt)
+    return MatchVerdict(worst.status, fixed, worst.severity, worst.doubt)
 
 
-def names_update_stream(advisory: Advisory, component: Component) -> bool:
-    """Tells whether an advisory has an entry for the update stream that a component was built in, such as an EUS."""
-    key, version = _named(component)
+def covers_update_stream(advisory: Advisory, component: Component) -> bool:
+    """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS."""
+    key, version = _key_and_version(component)
     return key is not None and any(
-        each.stream.has_built(version) and is_release(component.distro_release, each.stream.release)
-        for each in advisory.entries.get(key, ())
+        entry.stream.has_built(version)
+        and is_release(component.distro_release, entry.stream.release)
+        for entry in advisory.entries.get(key, ())
     )
 
 
-def doubt_about(component: Component) -> Doubt | None:
-    """Returns why a component may be vulnerable although no advisory of a whole feed names it, or None."""
-    if not (ecosystem := ecosystem_of(component.package)):
-        return Doubt.NO_ECOSYSTEM
+def find_metadata_gap(component: Component) -> UnknownReason | None:
+    """Returns why a component's metadata is insufficient to rule out vulnerabilities, or None if it is sufficient."""
+    if not (ecosystem := package_ecosystem(component.package)):
+        return UnknownReason.NO_ECOSYSTEM
     if ECOSYSTEMS[ecosystem].names_sources and not component.source:
-        return Doubt.NO_SOURCE
+        return UnknownReason.NO_SOURCE
     if ECOSYSTEMS[ecosystem].distribution and not component.distro_release:
-        return Doubt.NO_RELEASE
-    return Doubt.NO_NAMESPACE if missing_namespace(component.package) else None
+        return UnknownReason.NO_RELEASE
+    return UnknownReason.NO_NAMESPACE if missing_namespace(component.package) else None
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
-def _named(component: Component) -> tuple[PackageKey | None, str]:
-    """Returns the package and the version by which advisories know a component."""
+def _key_and_version(component: Component) -> tuple[PackageKey | None, str]:
+    """Returns the package key and version to compare with advisories, using the source package where required."""
     key = package_key(component)
     by_source = key and component.source and ECOSYSTEMS[key.ecosystem].names_sources
     return key, component.source_version if by_source else component.version
 
 
-def _verdicts(entries: Sequence[Entry], scheme: str, release: str, version: str) -> list[Verdict]:
-    """Returns the verdicts of the entries that affect a version, or may do so."""
-    general, own = [], []
+def _evaluate_entries(
+    entries: Sequence[AffectedEntry], scheme: str, release: str, version: str
+) -> list[MatchVerdict]:
+    """Returns a verdict for each entry that affects or may affect `version`."""
+    general_entries, stream_entries = [], []
     for entry in entries:
         stream = entry.stream
         if stream.has_built(version):
-            own.append(entry)
+            stream_entries.append(entry)
         elif not stream.is_separate:
-            general.append(entry)
+            general_entries.append(entry)
     verdicts = []
-    # An update stream has its own fixes, with lower versions than those of the main stream.
-    for entry in own or general:
-        found = _find(entry, scheme, version)
-        if isinstance(found, Interval):
-            found = _doubt(entry, found, release, version) or found
-        if isinstance(found, Interval):
-            verdicts.append(Verdict(Status.AFFECTED, found.fixed, entry.severity))
-        elif found is not None:
-            verdicts.append(Verdict(Status.UNKNOWN, "", entry.severity, found))
+    # An update stream's entries take precedence, because its backported fixes have lower version numbers.
+    for entry in stream_entries or general_entries:
+        result = _find_interval(entry, scheme, version)
+        if isinstance(result, Interval):
+            result = _find_uncertainty(entry, result, release, version) or result
+        if isinstance(result, Interval):
+            verdicts.append(MatchVerdict(MatchStatus.AFFECTED, result.fixed, entry.severity))
+        elif result is not None:
+            verdicts.append(MatchVerdict(MatchStatus.UNKNOWN, "", entry.severity, result))
     return verdicts
 
 
-def _find(entry: Entry, scheme: str, version: str) -> Interval | Doubt | None:
-    """Returns the interval of an entry that has a version, or why that is not known, or None if there is none."""
+def _find_interval(
+    entry: AffectedEntry, scheme: str, version: str
+) -> Interval | UnknownReason | None:
+    """Returns the affected interval that contains `version`, an `UnknownReason`, or None if it is not affected."""
     key = version_key(scheme, version)
-    doubt = None if entry.ranges or entry.versions else Doubt.BAD_RANGE
+    reason = None if entry.ranges or entry.versions else UnknownReason.BAD_RANGE
     for range_ in entry.ranges:
-        if (intervals := intervals_of(scheme, range_)) is None:
-            doubt = Doubt.BAD_RANGE
+        if (intervals := affected_intervals(scheme, range_)) is None:
+            reason = UnknownReason.BAD_RANGE
         for interval in intervals or ():
             if interval.is_unbounded if key is None else interval.contains(scheme, key):
                 return interval
     if entry.versions and _is_listed(entry.versions, scheme, version):
         return Interval(key, key, includes_end=True)
-    return Doubt.BAD_VERSION if key is None else doubt
+    return UnknownReason.BAD_VERSION if key is None else reason
 
 
 def _is_listed(versions: Sequence[str], scheme: str, version: str) -> bool:
     if version in versions:
         return True
-    # A language has several spellings of one version, such as "1.0" and "v1.0.0".
+    # Language ecosystems allow several spellings of a version, such as "1.0" and "v1.0.0".
     key = None if scheme in DISTRIBUTION_TYPES else version_key(scheme, version)
-    others = (version_key(scheme, each) for each in versions)
-    return key is not None and any(other is not None and other == key for other in others)
+    listed_keys = (version_key(scheme, candidate) for candidate in versions)
+    return key is not None and any(other is not None and other == key for other in listed_keys)
 
 
-def _doubt(entry: Entry, interval: Interval, release: str, version: str) -> Doubt | None:
-    """Returns why a version may not be affected although it is in an interval."""
+def _find_uncertainty(
+    entry: AffectedEntry, interval: Interval, release: str, version: str
+) -> UnknownReason | None:
+    """Returns why an entry may not apply even though `version` is in its interval, or None if it applies."""
     if not is_release(release, entry.stream.release):
-        return Doubt.NO_RELEASE
+        return UnknownReason.NO_RELEASE
     if entry.has_custom_ranges and interval.is_unbounded:
-        return Doubt.CUSTOM_RANGE
+        return UnknownReason.CUSTOM_RANGE
     if entry.stream.is_uncertain or (
         interval.fixed and _module_series(interval.fixed) != _module_series(version)
     ):
-        return Doubt.OTHER_STREAM
+        return UnknownReason.OTHER_STREAM
     return None
 
 
 def _module_series(version: str) -> str:
-    """Returns the series of a build from an RPM module, or an empty text. Advisories do not name the module stream."""
+    """Returns "major.minor" for an RPM module build, or an empty string for other versions.
+
+    This approximates the module stream, which advisories do not specify.
+    """
     series = _SERIES.match(version) if ".module" in version else None
     return series[1] if series else ""
 
 
 def _lowest_fix(
-    entries: Sequence[Entry], scheme: str, release: str, verdicts: list[Verdict]
+    entries: Sequence[AffectedEntry], scheme: str, release: str, verdicts: list[MatchVerdict]
 ) -> str:
-    """Follows the fixes upwards until no entry affects one. Entries may overlap."""
+    """Returns the lowest fixed version that no overlapping entry affects, or an empty string if there is none."""
     tried = {""}
-    while fixes := {each.fixed_version for each in verdicts} - tried:
-        fixed = min(sorted(fixes), key=lambda each: version_key(scheme, each))
+    while fixes := {verdict.fixed_version for verdict in verdicts} - tried:
+        fixed = min(sorted(fixes), key=lambda version: version_key(scheme, version))
         tried.add(fixed)
-        verdicts = _verdicts(entries, scheme, release, fixed)
-        if all(each.status is not Status.AFFECTED for each in verdicts):
+        verdicts = _evaluate_entries(entries, scheme, release, fixed)
+        if all(verdict.status is not MatchStatus.AFFECTED for verdict in verdicts):
             return fixed
     return ""

@@ -1,4 +1,4 @@
-"""Decides whether a version is in a range of events, by the algorithm of the OSV schema ("Evaluation")."""
+"""Converts OSV range events to version intervals, following the "Evaluation" section of the OSV schema."""
 
 from __future__ import annotations
 
@@ -6,29 +6,30 @@ import functools
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from controller.features.advisories.osv.records import Range
+from controller.features.advisories.osv.records import OsvRange
 from controller.features.supply.sboms.version_schemes import SCHEMES
 
-#: Versions and ranges that stay parsed. Matching goes package by package, and a kernel has about 10,000 advisories.
+#: The number of parsed versions and ranges to cache. Packages are matched one at a time, and a kernel package has about
+#: 10,000 advisories.
 PARSED_CACHE_SIZE: Final = 16_384
 
 
 class Interval(NamedTuple):
-    """Consecutive affected versions. The bounds are keys of a version scheme; None is no bound."""
+    """A contiguous range of affected versions. Bounds are version sort keys, or None if unbounded."""
 
     first: Any
     end: Any = None
     includes_end: bool = False
-    #: The end as written, if it is a fix.
+    #: The fixed version as written in the advisory, if a fix ends the interval.
     fixed: str = ""
 
     @property
     def is_unbounded(self) -> bool:
-        """Whether it has all versions."""
+        """Whether the interval contains all versions."""
         return self.first is None and self.end is None
 
     def contains(self, scheme: str, key: Any) -> bool:
-        """Returns whether it has the version with this key."""
+        """Returns whether the interval contains the version with sort key `key`."""
         first, end, includes_end, _ = self
         aligned = SCHEMES[scheme].aligned
         if first is not None and aligned(key, first) < first:
@@ -40,7 +41,7 @@ class Interval(NamedTuple):
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
 def version_key(scheme: str, version: str) -> Any:
-    """Returns the key of a version, or None if it is no version of the scheme."""
+    """Returns a version's sort key, or None if the version is invalid in the scheme."""
     try:
         return SCHEMES[scheme].key(version)
     except ValueError:
@@ -48,42 +49,49 @@ def version_key(scheme: str, version: str) -> Any:
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
-def intervals_of(scheme: str, range_: Range) -> tuple[Interval, ...] | None:
-    """Returns the affected versions in ascending order, or None if the range cannot be read."""
+def affected_intervals(scheme: str, range_: OsvRange) -> tuple[Interval, ...] | None:
+    """Returns the affected intervals in ascending order, or None if the range cannot be parsed."""
     events = range_.events
     if range_.type not in ("ECOSYSTEM", "SEMVER") or "introduced" not in dict(events):
         return None
-    # "0" is below all versions, also below "0~1". Distributions write "fixed in 0" for "never affected".
-    special = (("introduced", "0"), ("fixed", "0"), ("limit", "*"))
-    keyed = [(version_key(scheme, each[1]), *each) for each in events if each not in special]
-    if any(key is None for key, _, _ in keyed):
+    # "0" sorts before all versions, even "0~1". Distributions use "fixed in 0" to mean "never affected".
+    sentinels = (("introduced", "0"), ("fixed", "0"), ("limit", "*"))
+    keyed_events = [
+        (version_key(scheme, event[1]), *event) for event in events if event not in sentinels
+    ]
+    if any(key is None for key, _, _ in keyed_events):
         return None
     is_open = ("introduced", "0") in events and ("fixed", "0") not in events
-    intervals = _intervals([each for each in keyed if each[1] != "limit"], is_open)
-    limits = [key for key, kind, _ in keyed if kind == "limit"]
+    intervals = _build_intervals([event for event in keyed_events if event[1] != "limit"], is_open)
+    limits = [key for key, kind, _ in keyed_events if kind == "limit"]
     if not limits or ("limit", "*") in events:
         return tuple(intervals)
     limit = max(limits)
     return tuple(
-        each if each.end is not None and each.end < limit else Interval(each.first, limit)
-        for each in intervals
+        interval
+        if interval.end is not None and interval.end < limit
+        else Interval(interval.first, limit)
+        for interval in intervals
     )
 
 
-def _intervals(events: list[tuple[Any, str, str]], is_open: bool) -> list[Interval]:
-    """Walks up triples of key, kind and version. `is_open` says whether the versions below all of them are affected."""
+def _build_intervals(events: list[tuple[Any, str, str]], is_open: bool) -> list[Interval]:
+    """Builds intervals from (sort key, kind, version) events.
+
+    `is_open` specifies whether the versions before the first event are affected.
+    """
     steps: list[tuple[Any, dict[str, str]]] = []
     for key, kind, version in sorted(events, key=itemgetter(0)):
-        # Not `==`: for Debian's keys, it compares the spelling.
+        # Avoid `==`, which compares Debian keys by spelling.
         if not steps or steps[-1][0] < key:
             steps.append((key, {}))
         steps[-1][1][kind] = version
     intervals, first = [], None
     for key, kinds in steps:
-        begins = kinds.pop("introduced", None) is not None
-        if begins and is_open:
+        is_introduced = kinds.pop("introduced", None) is not None
+        if is_introduced and is_open:
             continue  # If one interval ends here, the next follows without a gap.
-        if begins:
+        if is_introduced:
             is_open, first = True, key
         if kinds and is_open:
             is_open = False

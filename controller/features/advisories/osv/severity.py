@@ -1,7 +1,7 @@
-"""Rates a vulnerability from CVSS vectors and from the words of distributions and databases.
+"""Rates a vulnerability from CVSS vectors and from severity labels such as "important".
 
-A distribution's word counts before a vector: it is about the package as that distribution builds it. Without any
-rating, the severity is unknown, and never low.
+A distribution's label takes precedence over CVSS, because it reflects how that distribution builds the package. An
+unrated vulnerability has unknown severity, never low.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ import functools
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-#: Vectors whose scores are remembered. CVSS 3.1 has 2,592 base vectors.
+#: The number of scored vectors to cache. CVSS 3.1 has 2,592 base vectors.
 SCORE_CACHE_SIZE: Final = 8192
 
-#: Longest vector that is scored. One of CVSS 4.0 with all metrics has about 200 characters.
+#: Maximum vector length. A CVSS 4.0 vector with all metrics has about 200 characters.
 MAX_VECTOR_BYTES: Final = 256
 
 
-class Level(enum.IntEnum):
+class SeverityLevel(enum.IntEnum):
     """How severe a vulnerability is. `UNKNOWN` sorts first, but does not mean harmless."""
 
     UNKNOWN = 0
@@ -29,66 +29,71 @@ class Level(enum.IntEnum):
     CRITICAL = 5
 
 
-class Severity(NamedTuple):
-    """A rating. Of several ratings of one vulnerability, `max` gives the worst that is known."""
+class SeverityRating(NamedTuple):
+    """A severity level and score. Ordered so that `max` returns the worst known rating."""
 
-    level: Level = Level.UNKNOWN
-    #: The CVSS score, up to 10. Zero: there is none, or the distribution has chosen another level than the score's.
+    level: SeverityLevel = SeverityLevel.UNKNOWN
+    #: The CVSS score, up to 10. Zero if there is no score, or if the distribution overrides the score's level.
     score: float = 0.0
 
 
-_WORDS: Final = {
-    "unimportant": Level.UNIMPORTANT,
-    "negligible": Level.UNIMPORTANT,
-    "low": Level.LOW,
-    "medium": Level.MEDIUM,
-    "moderate": Level.MEDIUM,
-    "high": Level.HIGH,
-    "important": Level.HIGH,
-    "critical": Level.CRITICAL,
+_LEVELS_BY_LABEL: Final = {
+    "unimportant": SeverityLevel.UNIMPORTANT,
+    "negligible": SeverityLevel.UNIMPORTANT,
+    "low": SeverityLevel.LOW,
+    "medium": SeverityLevel.MEDIUM,
+    "moderate": SeverityLevel.MEDIUM,
+    "high": SeverityLevel.HIGH,
+    "important": SeverityLevel.HIGH,
+    "critical": SeverityLevel.CRITICAL,
 }
 
 #: The lowest score of each level (CVSS 3.1, section 5).
 _LOWEST_SCORES: Final = (
-    (9.0, Level.CRITICAL),
-    (7.0, Level.HIGH),
-    (4.0, Level.MEDIUM),
-    (0.1, Level.LOW),
-    (0.0, Level.UNIMPORTANT),
+    (9.0, SeverityLevel.CRITICAL),
+    (7.0, SeverityLevel.HIGH),
+    (4.0, SeverityLevel.MEDIUM),
+    (0.1, SeverityLevel.LOW),
+    (0.0, SeverityLevel.UNIMPORTANT),
 )
 
 
-def rate(scores: Iterable[tuple[str, str]], distribution_word: str, database_word: str) -> Severity:
-    """Returns the severity for OSV's pairs of type and score, and two words that may be empty.
+def rate_severity(
+    scores: Iterable[tuple[str, str]], distribution_label: str, database_label: str
+) -> SeverityRating:
+    """Computes a severity from OSV (type, score) pairs and two optional severity labels.
 
-    Of the vectors, the worst of the newest CVSS version counts. What cannot be read is ignored.
+    Uses the highest score of the newest CVSS version, and falls back to `database_label`. `distribution_label`
+    overrides both. Invalid values are ignored.
     """
-    stated, scored = _level(distribution_word), []
+    override, cvss_ratings = _parse_level(distribution_label), []
     for kind, text in scores:
         if kind == "Ubuntu":
-            stated = stated or _level(text)
-        elif len(text) <= MAX_VECTOR_BYTES and (severity := _scored(kind, text)):
-            scored.append((kind, severity))
-    general = max(scored)[1] if scored else Severity(_level(database_word))
-    return Severity(stated) if stated and stated != general.level else general
+            override = override or _parse_level(text)
+        elif len(text) <= MAX_VECTOR_BYTES and (severity := _score_vector(kind, text)):
+            cvss_ratings.append((kind, severity))
+    base_rating = (
+        max(cvss_ratings)[1] if cvss_ratings else SeverityRating(_parse_level(database_label))
+    )
+    return SeverityRating(override) if override and override != base_rating.level else base_rating
 
 
-def _level(word: str) -> Level:
-    # Debian marks an urgency that it has taken from the NVD with asterisks.
-    return _WORDS.get(word.lower().rstrip("*"), Level.UNKNOWN)
+def _parse_level(label: str) -> SeverityLevel:
+    # Debian appends asterisks to urgencies copied from the NVD.
+    return _LEVELS_BY_LABEL.get(label.lower().rstrip("*"), SeverityLevel.UNKNOWN)
 
 
 @functools.lru_cache(SCORE_CACHE_SIZE)
-def _scored(kind: str, vector: str) -> Severity | None:
-    import cvss  # A controller without a feed does not need it.
+def _score_vector(kind: str, vector: str) -> SeverityRating | None:
+    import cvss  # Imported lazily: only needed once a feed exists.
 
-    read = {"CVSS_V2": cvss.CVSS2, "CVSS_V3": cvss.CVSS3, "CVSS_V4": cvss.CVSS4}.get(kind)
-    if read is None:
+    parse = {"CVSS_V2": cvss.CVSS2, "CVSS_V3": cvss.CVSS3, "CVSS_V4": cvss.CVSS4}.get(kind)
+    if parse is None:
         return None
     try:
-        score = float(read(vector).base_score)
+        score = float(parse(vector).base_score)
     except cvss.CVSSError:
         return None
     level = next(level for lowest, level in _LOWEST_SCORES if score >= lowest)
     # CVSS 2 has no level above "high".
-    return Severity(min(level, Level.HIGH) if kind == "CVSS_V2" else level, score)
+    return SeverityRating(min(level, SeverityLevel.HIGH) if kind == "CVSS_V2" else level, score)

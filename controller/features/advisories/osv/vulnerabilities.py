@@ -1,7 +1,7 @@
-"""Joins advisories into vulnerabilities.
+"""Groups advisories into vulnerabilities.
 
-Each CVE is one vulnerability. A distribution's advisory often fixes several, and they do not become one by that. An
-advisory without a CVE takes those of its aliases or of its upstream advisories.
+Each CVE is a separate vulnerability, even if one distribution advisory fixes several CVEs. An advisory without a CVE
+inherits the CVEs of its aliases or upstream advisories.
 """
 
 from __future__ import annotations
@@ -12,22 +12,24 @@ from controller.features.advisories.osv.records import Advisory
 
 
 def vulnerability_names(advisories: Collection[Advisory]) -> dict[str, tuple[str, ...]]:
-    """Returns the sorted names of the vulnerabilities of each advisory, by its id.
+    """Maps each advisory ID to the sorted names of its vulnerabilities.
 
-    A name is a CVE, or else the first in the alphabet of the ids that are aliases of each other. The order of the
-    advisories does not matter. A withdrawn one joins nothing.
+    A name is a CVE ID or, if there is none, the alphabetically first ID in a group of aliases. The result does not
+    depend on the input order. Withdrawn advisories do not link aliases.
     """
-    names = {each.id: _cves(each.ids) for each in advisories}
-    nameless = [each for each in advisories if not names[each.id]]
-    if not nameless:
+    names = {advisory.id: _cves(advisory.ids) for advisory in advisories}
+    without_cve = [advisory for advisory in advisories if not names[advisory.id]]
+    if not without_cve:
         return names
-    known = {}
-    for group in _alias_groups(each for each in advisories if not each.is_withdrawn):
+    names_by_alias = {}
+    for group in _alias_groups(advisory for advisory in advisories if not advisory.is_withdrawn):
         cves = _cves(name for id_ in group for name in (id_, *names.get(id_, ())))
-        known.update(dict.fromkeys(group, cves or (min(group),)))
-    for advisory in nameless:
+        names_by_alias.update(dict.fromkeys(group, cves or (min(group),)))
+    for advisory in without_cve:
         ids = advisory.upstream or (advisory.id,)
-        names[advisory.id] = tuple(sorted({name for id_ in ids for name in known.get(id_, (id_,))}))
+        names[advisory.id] = tuple(
+            sorted({name for id_ in ids for name in names_by_alias.get(id_, (id_,))})
+        )
     return names
 
 
@@ -36,16 +38,16 @@ def _cves(ids: Iterable[str]) -> tuple[str, ...]:
 
 
 def _alias_groups(advisories: Iterable[Advisory]) -> Iterable[set[str]]:
-    """Yields the sets of ids that aliases connect."""
+    """Yields the connected components of the alias graph."""
     neighbours: dict[str, list[str]] = {}
     for advisory in advisories:
         neighbours.setdefault(advisory.id, []).extend(advisory.aliases)
         for alias in advisory.aliases:
             neighbours.setdefault(alias, []).append(advisory.id)
     while neighbours:
-        first, waiting = neighbours.popitem()
+        first, stack = neighbours.popitem()
         group = {first}
-        while waiting:
-            group.add(id_ := waiting.pop())
-            waiting += neighbours.pop(id_, ())
+        while stack:
+            group.add(id_ := stack.pop())
+            stack += neighbours.pop(id_, ())
         yield group

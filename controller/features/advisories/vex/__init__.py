@@ -1,1 +1,1 @@
-"""What suppresses a finding: VEX documents of trusted signers, and exemptions (decision 168)."""
+"""Suppresses vulnerability findings based on exemptions and on VEX documents from trusted signers."""

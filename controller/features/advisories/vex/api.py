@@ -1,4 +1,4 @@
-"""VexService."""
+"""VexService: manages VEX documents and vulnerability exemptions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from federation.errors import InvalidField
 from souverix.trust.evidence.documents import BadDocument
 from souverix.v1 import vex_pb2
 
-#: Most VEX documents of a domain: 16 MiB of the log. Concurrent writes may exceed it by a few.
+#: Maximum number of VEX documents per domain (16 MiB of log space). Concurrent writes may slightly exceed it.
 MAX_DOCUMENTS: Final = 256
 
 _DAY_MS: Final = 86_400_000
@@ -32,7 +32,7 @@ _VULNERABILITY_ID: Final = re.compile(r"\w{1,32}-[\w.:-]{1,95}", re.ASCII)
 
 
 def install(host: Host, feeds: LiveFeeds) -> LiveSuppressions:
-    """Serves VEX documents and exemptions, and returns what they suppress."""
+    """Registers the VEX document and exemption RPCs, and returns the resulting suppressions."""
     replica = host.replica
     suppressions = LiveSuppressions(replica.state)
     host.serve(vex_pb2, VexDocumentMethods(replica, suppressions), ExemptionMethods(replica, feeds))
@@ -40,7 +40,7 @@ def install(host: Host, feeds: LiveFeeds) -> LiveSuppressions:
 
 
 class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
-    """VEX documents. They are read and verified in threads."""
+    """Implements the VEX document RPCs. Parsing and verification run in worker threads."""
 
     kind = DOCUMENT
 
@@ -49,25 +49,28 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
         self._suppressions = suppressions
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Declares a document. Raises `InvalidField` if it is too large, unsigned, unreadable, or one too many."""
+        """Creates a document. Raises `InvalidField` if it is too large, unsigned or malformed, or exceeds the quota."""
         if (size_bytes := request.spec.ByteSize()) > MAX_VALUE_BYTES:
             raise InvalidField(
                 "spec",
-                f"is {size_bytes} bytes; at most {MAX_VALUE_BYTES} are allowed after compression with gzip: "
-                "split the document, and sign each part",
+                f"is {size_bytes} bytes, but the limit is {MAX_VALUE_BYTES} after gzip compression; "
+                "split the document and sign each part",
             )
         others = set(self._state.subjects_of(request.domain, DOCUMENT.collection))
         others.discard(DOCUMENT.subject(request.document_id))
         if (
-            sum(DOCUMENT.exists(self._state, request.domain, each) for each in others)
+            sum(DOCUMENT.exists(self._state, request.domain, subject) for subject in others)
             >= MAX_DOCUMENTS
         ):
-            raise InvalidField("domain", f"has {MAX_DOCUMENTS} VEX documents; delete outdated ones")
+            raise InvalidField(
+                "domain",
+                f"already has the maximum of {MAX_DOCUMENTS} VEX documents; delete outdated documents first",
+            )
         try:
             await asyncio.to_thread(read_document, request.spec)
         except BadDocument as error:
             raise InvalidField(
-                "spec.content", f"is unusable: {error}", document_reason=error.reason
+                "spec.content", f"is invalid: {error}", document_reason=error.reason
             ) from error
         reply = await super().create(request, caller)
         if reply.HasField("document"):
@@ -75,15 +78,15 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
         return reply
 
     async def get(self, request: Any, caller: Caller) -> Any:
-        """Returns a document, and whether it counts."""
+        """Returns a document with its verification status."""
         reply = await super().get(request, caller)
         await self._suppressions.fill_status(reply.document)
         return reply
 
     async def list(self, request: Any, caller: Caller) -> Any:
-        """Returns a page of documents without their contents, and whether each counts."""
+        """Returns a page of documents with their verification status, omitting their content."""
         reply = await super().list(request, caller)
-        await self._suppressions.current()  # It keeps the verdicts for the next list.
+        await self._suppressions.current()  # Caches the verdicts for later requests.
         for document in reply.documents:
             await self._suppressions.fill_status(document)
             document.ClearField("spec")
@@ -91,7 +94,7 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
 
 
 class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
-    """Exemptions."""
+    """Implements the vulnerability exemption RPCs."""
 
     kind = EXEMPTION
 
@@ -100,41 +103,47 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
         self._feeds = feeds
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Declares an exemption, also for an id that no feed has: a zone below may have other feeds."""
+        """Creates an exemption. IDs that are in no local feed are accepted, because a child may have other feeds."""
         return await self._looked_up(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
-        """Changes an exemption, and says if no feed has its id."""
+        """Updates an exemption, and sets `not_in_feeds` if its vulnerability ID is unknown."""
         return await self._looked_up(await super().update(request, caller))
 
     def check(self, spec: vex_pb2.ExemptionSpec) -> None:
-        """Raises `InvalidField`."""
+        """Validates an exemption spec. Raises `InvalidField`."""
         if not _VULNERABILITY_ID.fullmatch(spec.vulnerability):
-            raise InvalidField("spec.vulnerability", "must be one id, such as CVE-2021-44228")
+            raise InvalidField("spec.vulnerability", "must be a single ID, such as CVE-2021-44228")
         if not spec.reason.strip():
-            raise InvalidField("spec.reason", "is required: say why no action is needed")
+            raise InvalidField(
+                "spec.reason", "is required; explain why the vulnerability needs no action"
+            )
         check_text(spec.reason, "spec.reason")
         if not 0 < spec.expire_time.ToMilliseconds() - wall_clock_ms() <= MAX_WAIVER_DAYS * _DAY_MS:
             raise InvalidField(
                 "spec.expire_time",
-                f"must be within the next {MAX_WAIVER_DAYS} days: give a duration, such as 30d",
+                f"must be within the next {MAX_WAIVER_DAYS} days; specify a duration such as 30d",
             )
         check_text(spec.component, "spec.component", MAX_WORD_BYTES)
         if spec.component and spec.hosts_only:
-            raise InvalidField("spec.hosts_only", "excludes a component; create two exemptions")
+            raise InvalidField(
+                "spec.hosts_only",
+                "cannot be combined with a component; create two exemptions instead",
+            )
         purl = read_purl(spec.purl)
         if spec.purl and (not purl or purl.package.is_anywhere or missing_namespace(purl.package)):
             raise InvalidField(
-                "spec.purl", "must be a whole package URL, such as pkg:deb/debian/libssl3"
+                "spec.purl", "must be a complete package URL, such as pkg:deb/debian/libssl3"
             )
 
     def complete(self, resource: vex_pb2.Exemption, facts: Facts, subject: str) -> None:
-        """Says whether it has ended."""
+        """Sets the `expired` field."""
         resource.expired = resource.spec.expire_time.ToMilliseconds() <= wall_clock_ms()
 
     async def _looked_up(self, reply: Any) -> Any:
         if self._feeds.current and (id_ := reply.exemption.spec.vulnerability):
-            with suppress(sqlite3.Error):  # The write is made. A damaged store has its own item.
+            # The write has already succeeded, and a corrupt store raises its own attention item.
+            with suppress(sqlite3.Error):
                 advisories = await asyncio.to_thread(self._feeds.store.named, [id_])
                 reply.exemption.not_in_feeds = not advisories
         return reply

@@ -1,4 +1,4 @@
-"""Reads the status of products in CSAF 2.0 (OASIS), sections 3.2.2 and 3.2.3."""
+"""Parses product statuses from CSAF 2.0 documents (OASIS, sections 3.2.2 and 3.2.3)."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from controller.features.advisories.vex.products import Identity, identity_of
+from controller.features.advisories.vex.products import ProductIdentity, parse_identity
 from controller.features.advisories.vex.statements import (
     Json,
-    Statement,
+    VexStatement,
     first_time_ms,
-    ids_of,
-    items,
-    malformed,
-    member,
-    reason_of,
+    format_reason,
+    get_field,
+    get_list,
+    malformed_error,
+    normalize_ids,
 )
 from controller.features.supply.sboms.distributions import release_in
 
-#: The status "recommended" says nothing about being affected.
+#: Whether each status suppresses findings. "recommended" is omitted, because it does not imply either.
 _STATUSES: Final = {
     "known_not_affected": True,
     "fixed": True,
@@ -30,7 +30,7 @@ _STATUSES: Final = {
     "under_investigation": False,
 }
 
-#: Distributions by vendor and product of their CPE. Other products of these vendors build their own packages.
+#: Maps a CPE "vendor:product" to a distribution. These vendors' other products ship their own package builds.
 _SYSTEMS: Final = {
     "almalinux:almalinux": "almalinux",
     "canonical:ubuntu_linux": "ubuntu",
@@ -42,69 +42,72 @@ _SYSTEMS: Final = {
 _CPE: Final = re.compile(r"cpe:(?:/|2\.3:)[oa]:([^:]+:[^:]+):([^:]+)")
 
 
-def read_csaf(document: Json) -> Iterator[Statement]:
-    """Yields the statements. All have the time of the document's release. Raises `BadDocument`."""
-    tracking = member(member(document, "document", dict), "tracking", dict)
+def read_csaf(document: Json) -> Iterator[VexStatement]:
+    """Yields a CSAF document's statements, all dated with its current release date. Raises `BadDocument`."""
+    tracking = get_field(get_field(document, "document", dict), "tracking", dict)
     if tracking.get("status") == "draft":
-        raise malformed("it is a draft; use the released document")
+        raise malformed_error("the document is a draft; use the released version")
     time_ms = first_time_ms((tracking, "current_release_date"))
-    products = _products(member(document, "product_tree", dict))
-    for each in items(document, "vulnerabilities", dict):
-        aliases = (member(other, "text", str) for other in items(each, "ids", dict))
-        ids = ids_of(member(each, "cve", str), aliases)
+    products = _parse_product_tree(get_field(document, "product_tree", dict))
+    for vulnerability in get_list(document, "vulnerabilities", dict):
+        aliases = (get_field(other, "text", str) for other in get_list(vulnerability, "ids", dict))
+        ids = normalize_ids(get_field(vulnerability, "cve", str), aliases)
         labels = {
-            product: member(flag, "label", str)
-            for flag in items(each, "flags", dict)
-            for product in items(flag, "product_ids", str)
+            product: get_field(flag, "label", str)
+            for flag in get_list(vulnerability, "flags", dict)
+            for product in get_list(flag, "product_ids", str)
         }
         for status, suppresses in _STATUSES.items():
-            for product in items(member(each, "product_status", dict), status, str):
-                reason = reason_of(status.removeprefix("known_"), labels.get(product, ""), "")
-                about = products.get(product, (Identity(), None))
-                yield Statement(ids, time_ms, suppresses, reason, *about)
+            for product in get_list(get_field(vulnerability, "product_status", dict), status, str):
+                reason = format_reason(status.removeprefix("known_"), labels.get(product, ""), "")
+                target = products.get(product, (ProductIdentity(), None))
+                yield VexStatement(ids, time_ms, suppresses, reason, *target)
 
 
-def _products(tree: Json) -> dict[str, tuple[Identity, Identity | None]]:
-    """Returns the product, and the package in it, for each product id."""
-    plain = dict(
+def _parse_product_tree(tree: Json) -> dict[str, tuple[ProductIdentity, ProductIdentity | None]]:
+    """Maps each product ID to a product identity and, optionally, a package within that product."""
+    identities = dict(
         [
-            *_branches(tree, ""),
-            *(_named(each, "") for each in items(tree, "full_product_names", dict)),
+            *_walk_branches(tree, ""),
+            *(
+                _parse_product(product, "")
+                for product in get_list(tree, "full_product_names", dict)
+            ),
         ]
     )
-    products: dict[str, tuple[Identity, Identity | None]] = {
-        name: (each, None) for name, each in plain.items()
+    products: dict[str, tuple[ProductIdentity, ProductIdentity | None]] = {
+        name: (identity, None) for name, identity in identities.items()
     }
-    for each in items(tree, "relationships", dict):
-        whole, part = (
-            plain.get(member(each, name, str), Identity())
+    for relationship in get_list(tree, "relationships", dict):
+        container, part = (
+            identities.get(get_field(relationship, name, str), ProductIdentity())
             for name in ("relates_to_product_reference", "product_reference")
         )
-        name = member(member(each, "full_product_name", dict), "product_id", str)
-        # An image with a digest is the same in whichever product it is shipped.
+        name = get_field(get_field(relationship, "full_product_name", dict), "product_id", str)
+        # A digest identifies an image regardless of the product that ships it.
         is_image = part.digest and part.purl and part.purl.package.type == "oci"
-        products[name] = (part, None) if is_image else (whole, part)
+        products[name] = (part, None) if is_image else (container, part)
     return products
 
 
-def _branches(parent: Json, version_above: str) -> Iterator[tuple[str, Identity]]:
-    for branch in items(parent, "branches", dict):
+def _walk_branches(parent: Json, inherited_version: str) -> Iterator[tuple[str, ProductIdentity]]:
+    for branch in get_list(parent, "branches", dict):
         is_version = branch.get("category") in ("product_version", "product_version_range")
-        version = member(branch, "name", str) if is_version else version_above
-        if product := member(branch, "product", dict):
-            yield _named(product, version)
-        yield from _branches(branch, version)
+        version = get_field(branch, "name", str) if is_version else inherited_version
+        if product := get_field(branch, "product", dict):
+            yield _parse_product(product, version)
+        yield from _walk_branches(branch, version)
 
 
-def _named(product: Json, version: str) -> tuple[str, Identity]:
-    helper = member(product, "product_identification_helper", dict)
-    identity = identity_of(member(helper, "purl", str))
+def _parse_product(product: Json, version: str) -> tuple[str, ProductIdentity]:
+    helper = get_field(product, "product_identification_helper", dict)
+    identity = parse_identity(get_field(helper, "purl", str))
     if identity.purl is not None:
-        # For all versions of a package, Red Hat writes its name in place of the version.
+        # Red Hat uses the package name as the version to mean "all versions".
         if version.removesuffix(".src") != identity.purl.package.name:
             identity = identity.at_version(version)
-    elif (cpe := _CPE.match(member(helper, "cpe", str))) and cpe[1] in _SYSTEMS:
+    elif (cpe := _CPE.match(get_field(helper, "cpe", str))) and cpe[1] in _SYSTEMS:
         distribution = _SYSTEMS[cpe[1]]
         if release := release_in(cpe[2], distribution):
-            identity = Identity(system=(distribution, release))
-    return member(product, "product_id", str), identity
+            identity = ProductIdentity(system=(distribution, release))
+    return get_field(product, "product_id", str), identity

@@ -1,7 +1,7 @@
-"""Reads the analyses of vulnerabilities in CycloneDX (ECMA-424).
+"""Parses vulnerability analyses from CycloneDX documents (ECMA-424).
 
-If the document describes a product, a statement about one of its components holds only in that product. A link to
-another BOM identifies nothing.
+If the document describes a product, statements about its components apply only within that product. Links to other BOMs
+are not resolved.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from controller.features.advisories.vex.products import Identity, identity_of
+from controller.features.advisories.vex.products import ProductIdentity, parse_identity
 from controller.features.advisories.vex.statements import (
     Json,
-    Statement,
+    VexStatement,
     first_time_ms,
-    ids_of,
-    items,
-    meaning_of,
-    member,
-    reason_of,
+    format_reason,
+    get_field,
+    get_list,
+    is_suppressing,
+    normalize_ids,
 )
 from controller.features.supply.sboms.distributions import distribution_name, release_in
 from controller.features.supply.sboms.purls import Package, Purl
@@ -33,62 +33,75 @@ _STATES: Final = {
 }
 
 
-def read_cyclonedx(document: Json) -> Iterator[Statement]:
-    """Yields the statements. A vulnerability without an analysis has none. Raises `BadDocument`."""
-    metadata = member(document, "metadata", dict)
-    root = member(metadata, "component", dict)
-    product, root_ref = _identity(root), member(root, "bom-ref", str)
-    components = (*_components(document), *_components(root), root)
-    by_ref = {ref: _identity(each) for each in components if (ref := member(each, "bom-ref", str))}
-    for each in items(document, "vulnerabilities", dict):
-        analysis = member(each, "analysis", dict)
-        if not (state := member(analysis, "state", str)):
+def read_cyclonedx(document: Json) -> Iterator[VexStatement]:
+    """Yields a document's statements, skipping vulnerabilities without an analysis. Raises `BadDocument`."""
+    metadata = get_field(document, "metadata", dict)
+    root = get_field(metadata, "component", dict)
+    product, root_ref = _parse_identity(root), get_field(root, "bom-ref", str)
+    components = (*_walk_components(document), *_walk_components(root), root)
+    by_ref = {
+        ref: _parse_identity(component)
+        for component in components
+        if (ref := get_field(component, "bom-ref", str))
+    }
+    for vulnerability in get_list(document, "vulnerabilities", dict):
+        analysis = get_field(vulnerability, "analysis", dict)
+        if not (state := get_field(analysis, "state", str)):
             continue
-        aliases = (member(other, "id", str) for other in items(each, "references", dict))
-        ids, is_harmless = ids_of(member(each, "id", str), aliases), meaning_of(state, _STATES)
+        aliases = (
+            get_field(other, "id", str) for other in get_list(vulnerability, "references", dict)
+        )
+        ids, is_harmless = (
+            normalize_ids(get_field(vulnerability, "id", str), aliases),
+            is_suppressing(state, _STATES),
+        )
         time_ms = first_time_ms(
             (analysis, "lastUpdated"), (analysis, "firstIssued"), (metadata, "timestamp")
         )
-        reason = reason_of(
-            state, member(analysis, "justification", str), member(analysis, "detail", str)
+        reason = format_reason(
+            state, get_field(analysis, "justification", str), get_field(analysis, "detail", str)
         )
-        for affected in items(each, "affects", dict) or [{}]:
-            ref = member(affected, "ref", str)
-            named = by_ref.get(ref) or identity_of(ref)
-            for versions in items(affected, "versions", dict) or [{}]:
-                status = member(versions, "status", str)
+        for affected in get_list(vulnerability, "affects", dict) or [{}]:
+            ref = get_field(affected, "ref", str)
+            identity = by_ref.get(ref) or parse_identity(ref)
+            for versions in get_list(affected, "versions", dict) or [{}]:
+                status = get_field(versions, "status", str)
                 if status == "unaffected" and not is_harmless:
-                    continue  # The analysis is about the other versions.
+                    continue  # The analysis applies to the other versions.
                 suppresses = is_harmless and status in ("", "unaffected")
-                target = _narrowed(named, versions)
-                about = (product, target) if root and ref != root_ref else (target, None)
-                yield Statement(ids, time_ms, suppresses, reason, *about)
+                target = _with_versions(identity, versions)
+                scope = (product, target) if root and ref != root_ref else (target, None)
+                yield VexStatement(ids, time_ms, suppresses, reason, *scope)
 
 
-def _narrowed(named: Identity, versions: Json) -> Identity:
-    """The listed versions take the place of the component's own."""
-    version = member(versions, "version", str) or member(versions, "range", str)
-    if not version or (named.purl and named.purl.version == version):
-        return named
-    if named.purl is None:
-        return Identity()
-    return named._replace(digest="", purl=named.purl._replace(version="")).at_version(version)
+def _with_versions(identity: ProductIdentity, versions: Json) -> ProductIdentity:
+    """Returns `identity` with its version replaced by the version or range in `versions`."""
+    version = get_field(versions, "version", str) or get_field(versions, "range", str)
+    if not version or (identity.purl and identity.purl.version == version):
+        return identity
+    if identity.purl is None:
+        return ProductIdentity()
+    return identity._replace(digest="", purl=identity.purl._replace(version="")).at_version(version)
 
 
-def _components(parent: Json) -> Iterator[Json]:
-    for each in items(parent, "components", dict):
-        yield each
-        yield from _components(each)
+def _walk_components(parent: Json) -> Iterator[Json]:
+    for component in get_list(parent, "components", dict):
+        yield component
+        yield from _walk_components(component)
 
 
-def _identity(component: Json) -> Identity:
-    name, version, purl = (member(component, each, str) for each in ("name", "version", "purl"))
+def _parse_identity(component: Json) -> ProductIdentity:
+    name, version, purl = (
+        get_field(component, field, str) for field in ("name", "version", "purl")
+    )
     if component.get("type") == "operating-system" and not purl:
         distribution = distribution_name(name.lower())
         if release := release_in(version, distribution):
-            return Identity(system=(distribution, release))
-    hashes = (each for each in items(component, "hashes", dict) if each.get("alg") == "SHA-256")
-    identity = identity_of(purl, member(next(hashes, {}), "content", str))
+            return ProductIdentity(system=(distribution, release))
+    hashes = (
+        hash_ for hash_ in get_list(component, "hashes", dict) if hash_.get("alg") == "SHA-256"
+    )
+    identity = parse_identity(purl, get_field(next(hashes, {}), "content", str))
     if name and not purl:
         identity = identity._replace(purl=Purl(Package("generic", "", name), ""))
     return identity.at_version(version)

@@ -1,12 +1,12 @@
-"""Derives the suppressions from a replica's state when they are asked for. No verdict is stored."""
+"""Computes suppressions on demand from a replica's state. Verdicts are cached, but never persisted."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Any, Final, NamedTuple
 
-from controller.features.advisories.vex.documents import Verdict, verify_document
-from controller.features.advisories.vex.suppressions import Source, Suppressions
+from controller.features.advisories.vex.documents import VexVerdict, verify_document
+from controller.features.advisories.vex.suppressions import Suppressions, SuppressionSource
 from controller.fleet.resource import ResourceKind
 from controller.fleet.supply.trust import load_supply_trust, policy_events_on_path
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -23,45 +23,45 @@ EXEMPTION: Final = ResourceKind(vex_pb2.Exemption, "exemptions", aspects.EXEMPTI
 _SUBJECTS: Final = (DOCUMENT.subject(""), EXEMPTION.subject(""))
 
 
-class _Declared(NamedTuple):
-    """A document or an exemption, with all other facts that decide about it."""
+class _Declaration(NamedTuple):
+    """A VEX document or exemption, with all inputs that determine its effect."""
 
-    source: Source
+    source: SuppressionSource
     domain: str
     write: Write[Any]
     policies: tuple[bytes, ...]
 
 
-class _Verified(NamedTuple):
-    """A verdict, and what it was made from."""
+class _CachedVerdict(NamedTuple):
+    """A cached verdict and the inputs that it was computed from."""
 
     spec: vex_pb2.VexDocumentSpec
     policies: tuple[bytes, ...]
-    verdict: Verdict
+    verdict: VexVerdict
 
 
 class LiveSuppressions:
-    """The suppressions of one replica, leader or standby."""
+    """Computes and caches the suppressions on a leader or standby replica."""
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
         self._lock = asyncio.Lock()
-        self._declared: tuple[list[_Declared], list[_Declared]] = ([], [])
-        self._verified: dict[str, _Verified] = {}
+        self._declared: tuple[list[_Declaration], list[_Declaration]] = ([], [])
+        self._verified: dict[str, _CachedVerdict] = {}
         self._current = Suppressions()
         self._made_ms = 0
 
     @staticmethod
     def is_changed_by(applied: AppliedCommit) -> bool:
-        """Tells whether a commit may change the suppressions."""
+        """Returns whether a commit may change the suppressions."""
         return bool(
             applied.of(DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY)
         ) or any(key.subject.startswith(_SUBJECTS) for key in applied.of(aspects.EXISTENCE))
 
     async def current(self) -> Suppressions:
-        """Returns what counts now. It is the same object until facts or the time change it."""
+        """Returns the active suppressions. The same object is returned until its inputs change or it expires."""
         async with self._lock:
-            if wall_clock_ms() < self._made_ms:  # The clock was set back.
+            if wall_clock_ms() < self._made_ms:  # The clock moved backwards.
                 self._declared, self._verified, self._current = ([], []), {}, Suppressions()
                 self._made_ms = 0
             documents, exemptions = declared = self._read(DOCUMENT), self._read(EXEMPTION)
@@ -69,10 +69,12 @@ class LiveSuppressions:
                 verdicts = []
                 for source, domain, write, _ in documents:
                     verified = await self._verify(source.name, domain, write.body())
-                    self._verified[source.name] = verified  # A cancelled call loses no work.
+                    self._verified[source.name] = verified  # Keep progress if cancelled.
                     verdicts.append((source, verified.verdict))
-                self._verified = {each.name: self._verified[each.name] for each, _ in verdicts}
-                specs = [(each.source, each.write.body()) for each in exemptions]
+                self._verified = {
+                    source.name: self._verified[source.name] for source, _ in verdicts
+                }
+                specs = [(exemption.source, exemption.write.body()) for exemption in exemptions]
                 self._current = await asyncio.to_thread(
                     Suppressions, verdicts, specs, wall_clock_ms()
                 )
@@ -80,19 +82,21 @@ class LiveSuppressions:
             return self._current
 
     async def fill_status(self, document: vex_pb2.VexDocument) -> None:
-        """Fills the fields that say whether a document counts. It need not be written."""
+        """Sets a document's verification status fields. The document does not have to be stored."""
         verified = await self._verify(document.name, document.domain, document.spec)
         document.MergeFrom(verified.verdict.status)
 
-    async def _verify(self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec) -> _Verified:
-        policies, known = policy_events_on_path(self._state, domain), self._verified.get(name)
-        if known and known[:2] == (spec, policies) and not _has_passed(known.verdict.expire_ms):
-            return known
+    async def _verify(
+        self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec
+    ) -> _CachedVerdict:
+        policies, cached = policy_events_on_path(self._state, domain), self._verified.get(name)
+        if cached and cached[:2] == (spec, policies) and not _has_passed(cached.verdict.expire_ms):
+            return cached
         trust = load_supply_trust(self._state, domain)
         verdict = await asyncio.to_thread(verify_document, spec, trust, wall_clock_ms())
-        return _Verified(spec, policies, verdict)
+        return _CachedVerdict(spec, policies, verdict)
 
-    def _read(self, kind: ResourceKind[Any]) -> list[_Declared]:
+    def _read(self, kind: ResourceKind[Any]) -> list[_Declaration]:
         state, declared = self._state, []
         by_domain: dict[str, tuple[frozenset[str], tuple[bytes, ...]]] = {}
         for domain, subject in sorted(state.subjects_everywhere(kind.collection)):
@@ -103,8 +107,8 @@ class LiveSuppressions:
                 subtree = frozenset(state.authority.subtree_of(domain))
                 by_domain[domain] = subtree, policy_events_on_path(state, domain)
             subtree, policies = by_domain[domain]
-            source = Source(kind.name(domain, subject), subtree, write.principal)
-            declared.append(_Declared(source, domain, write, policies))
+            source = SuppressionSource(kind.name(domain, subject), subtree, write.principal)
+            declared.append(_Declaration(source, domain, write, policies))
         return declared
 
 

@@ -1,20 +1,20 @@
-"""Reads OpenVEX 0.2, and 0.0.1, in which vulnerabilities and products are texts."""
+"""Parses OpenVEX 0.2, and OpenVEX 0.0.1, in which vulnerabilities and products are plain strings."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from controller.features.advisories.vex.products import Identity, identity_of
+from controller.features.advisories.vex.products import ProductIdentity, parse_identity
 from controller.features.advisories.vex.statements import (
     Json,
-    Statement,
+    VexStatement,
     first_time_ms,
-    ids_of,
-    items,
-    meaning_of,
-    member,
-    reason_of,
+    format_reason,
+    get_field,
+    get_list,
+    is_suppressing,
+    normalize_ids,
 )
 
 _STATUSES: Final = {
@@ -25,42 +25,50 @@ _STATUSES: Final = {
 }
 
 
-def read_openvex(document: Json, subjects: Sequence[str]) -> Iterator[Statement]:
-    """Yields the statements. One without products is about the digests `subjects`. Raises `BadDocument`."""
-    for each in items(document, "statements", dict):
-        named = _as_object(each.get("vulnerability"), "name")
-        ids = ids_of(
-            member(named, "name", str) or member(named, "@id", str), items(named, "aliases", str)
+def read_openvex(document: Json, subjects: Sequence[str]) -> Iterator[VexStatement]:
+    """Yields a document's statements. Products default to the digests in `subjects`. Raises `BadDocument`."""
+    for statement in get_list(document, "statements", dict):
+        vulnerability = _as_object(statement.get("vulnerability"), "name")
+        ids = normalize_ids(
+            get_field(vulnerability, "name", str) or get_field(vulnerability, "@id", str),
+            get_list(vulnerability, "aliases", str),
         )
         time_ms = first_time_ms(
-            (each, "last_updated"), (each, "timestamp"), (document, "timestamp")
+            (statement, "last_updated"), (statement, "timestamp"), (document, "timestamp")
         )
-        status = member(each, "status", str)
-        suppresses = meaning_of(status, _STATUSES)
-        reason = reason_of(
-            status, member(each, "justification", str), member(each, "impact_statement", str)
+        status = get_field(statement, "status", str)
+        suppresses = is_suppressing(status, _STATUSES)
+        reason = format_reason(
+            status,
+            get_field(statement, "justification", str),
+            get_field(statement, "impact_statement", str),
         )
-        for entry in member(each, "products", list) or subjects or [""]:
-            product, own = _identity(entry), _as_object(entry, "@id")
-            parts = member(own, "subcomponents", list) or member(each, "subcomponents", list)
-            for package in map(_identity, parts) if parts else (None,):
-                yield Statement(ids, time_ms, suppresses, reason, product, package)
+        for entry in get_field(statement, "products", list) or subjects or [""]:
+            product, fields = _parse_identity(entry), _as_object(entry, "@id")
+            subcomponents = get_field(fields, "subcomponents", list) or get_field(
+                statement, "subcomponents", list
+            )
+            for package in map(_parse_identity, subcomponents) if subcomponents else (None,):
+                yield VexStatement(ids, time_ms, suppresses, reason, product, package)
 
 
 def _as_object(value: Any, name: str) -> Json:
     return value if isinstance(value, dict) else {name: value}
 
 
-def _identity(entry: Any) -> Identity:
-    named = _as_object(entry, "@id")
-    sha256 = member(member(named, "hashes", dict), "sha-256", str)
-    texts = (member(member(named, "identifiers", dict), "purl", str), member(named, "@id", str))
-    # The more exact of the two counts.
+def _parse_identity(entry: Any) -> ProductIdentity:
+    fields = _as_object(entry, "@id")
+    sha256 = get_field(get_field(fields, "hashes", dict), "sha-256", str)
+    identifiers = (
+        get_field(get_field(fields, "identifiers", dict), "purl", str),
+        get_field(fields, "@id", str),
+    )
+    # Use the more specific of the two identifiers.
     return max(
-        (identity_of(text, sha256) for text in texts),
-        key=lambda each: (
-            bool(each.digest),
-            bool(each.purl and each.purl.version),
-            bool(each.purl),
+        (parse_identity(text, sha256) for text in identifiers),
+        key=lambda identity: (
+            bool(identity.digest),
+            bool(identity.purl and identity.purl.version),
+            bool(identity.purl),
         ),
     )

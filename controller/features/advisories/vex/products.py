@@ -1,6 +1,6 @@
-"""Decides whether the product that a statement names is the one in which a vulnerability was found.
+"""Matches the product in a VEX statement against the product in which a vulnerability was found.
 
-Answers are True, False, or None if that cannot be told.
+Results use three-valued logic: True, False, or None for unknown.
 """
 
 from __future__ import annotations
@@ -31,41 +31,41 @@ _ORDER: Final = (False, None, True)
 
 
 class Product(NamedTuple):
-    """What an SBOM describes: a release, or with empty fields a host."""
+    """The subject of an SBOM: a release, or a host if all fields are empty."""
 
     component: str = ""
     version: str = ""
     digests: frozenset[str] = frozenset()
-    #: The packages that it is, each with its version.
+    #: The (package, version) pairs that identify the release itself.
     packages: tuple[tuple[Package, str], ...] = ()
-    #: Where it is from, such as "registry.example/team/gateway". Empty: not declared.
+    #: The image repository, such as "registry.example/team/gateway". Empty if not declared.
     repository: str = ""
 
 
 HOST: Final = Product()
 
 
-class Identity(NamedTuple):
-    """How a document names a product or a package. With empty fields, nothing is known to be it."""
+class ProductIdentity(NamedTuple):
+    """A VEX document's reference to a product or package. An empty identity matches nothing."""
 
-    #: If it is set, it alone identifies a release.
+    #: If set, releases are matched by this digest alone.
     digest: str = ""
     purl: Purl | None = None
-    #: A range of versions, for a package URL that has no version. Empty: all.
+    #: A version range for a package URL without a version. Empty means all versions.
     versions: str = ""
     repository: str = ""
-    #: Whether it means one module stream of an RPM.
+    #: Whether the identity refers to a specific RPM module stream.
     is_module: bool = False
-    #: A distribution and its release. It stands for all their packages.
+    #: A (distribution, release) pair, which matches all packages of that release.
     system: tuple[str, str] | None = None
 
     @property
     def is_known(self) -> bool:
-        """Whether anything can match it."""
+        """Whether the identity has enough information to match anything."""
         return bool(self.digest or self.purl or self.system)
 
-    def at_version(self, version: str) -> Identity:
-        """Returns it with a version or a vers range that the document gives beside a package URL without one."""
+    def at_version(self, version: str) -> ProductIdentity:
+        """Returns a copy with the given version or `vers` range, if the package URL does not have a version yet."""
         if self.purl is None or self.purl.version or not version:
             return self
         if version.startswith("vers:"):
@@ -74,35 +74,37 @@ class Identity(NamedTuple):
         return self._replace(digest=digest, purl=self.purl._replace(version=version))
 
     def is_product(self, product: Product) -> bool | None:
-        """Tells whether it names a release."""
+        """Returns whether the identity matches a release, or None if unknown."""
         if self.digest:
             return self.digest in product.digests
-        answer = any_of(self._is(*each) for each in product.packages)
+        result = any_of(self._is(*package_version) for package_version in product.packages)
         if not self.repository:
-            return answer
-        is_from_there = self.repository == product.repository if product.repository else None
-        return all_of((answer, is_from_there))
+            return result
+        is_same_repository = self.repository == product.repository if product.repository else None
+        return all_of((result, is_same_repository))
 
     def is_package(self, component: Component) -> bool | None:
-        """Tells whether it names a package of an SBOM, its source package, or its distribution."""
+        """Returns whether the identity matches a component, its source package or its distribution. None if unknown."""
         package, version = component.package, component.version
         if self.system is not None:
             distribution, release = self.system
-            is_its_own = package.namespace == distribution and package.type in DISTRIBUTION_TYPES
-            return is_its_own and is_release(component.distro_release, release)
+            is_same_distribution = (
+                package.namespace == distribution and package.type in DISTRIBUTION_TYPES
+            )
+            return is_same_distribution and is_release(component.distro_release, release)
         if (purl := self.purl) is None:
             return False
         if purl.is_source:
             package = package._replace(name=component.source or package.name)
             version = component.source_version or version
-        answer = self._is(package, version)
-        if answer is False:
+        result = self._is(package, version)
+        if result is False:
             return False
-        # The index of SBOMs keeps no hashes, repositories or module streams. A version stands in for them.
-        is_vague = not purl.version and (self.digest or self.repository or self.is_module)
-        if is_vague or (purl.distro and not purl.distro_release):
+        # The SBOM index stores no hashes, repositories or module streams, so matching these requires a version.
+        is_ambiguous = not purl.version and (self.digest or self.repository or self.is_module)
+        if is_ambiguous or (purl.distro and not purl.distro_release):
             return None
-        return all_of((answer, is_release(component.distro_release, purl.distro_release)))
+        return all_of((result, is_release(component.distro_release, purl.distro_release)))
 
     def _is(self, package: Package, version: str) -> bool | None:
         if self.purl is None or self.purl.package != package:
@@ -112,33 +114,35 @@ class Identity(NamedTuple):
         if not self.versions and package.type not in SCHEMES:
             return False
         try:
-            named = read_range(self.versions, package) if self.versions else named_range(self.purl)
+            version_range = (
+                read_range(self.versions, package) if self.versions else named_range(self.purl)
+            )
         except BadRange:
             return None
-        return {InRange.YES: True, InRange.NO: False}.get(named.evaluate(version))
+        return {InRange.YES: True, InRange.NO: False}.get(version_range.evaluate(version))
 
 
-def identity_of(text: str, sha256: str = "") -> Identity:
-    """Reads a package URL, a digest, or an image's NAME@DIGEST. `sha256` is a hash beside it, in hexadecimal."""
+def parse_identity(text: str, sha256: str = "") -> ProductIdentity:
+    """Parses a package URL, digest or NAME@DIGEST image reference. `sha256` is an optional fallback hex digest."""
     purl = read_purl(text)
     version = purl.version if purl else text.rpartition("@")[2]
     digest = version if _DIGEST.fullmatch(version) else sha256 and f"sha256:{sha256.lower()}"
     if purl is None:
-        return Identity(digest)
+        return ProductIdentity(digest)
     qualifiers = PackageURL.from_string(text).qualifiers
-    repository = _repository(qualifiers.get("repository_url", ""), purl.package.name)
-    identity = Identity(digest, purl, "", repository, "rpmmod" in qualifiers)
+    repository = _normalize_repository(qualifiers.get("repository_url", ""), purl.package.name)
+    identity = ProductIdentity(digest, purl, "", repository, "rpmmod" in qualifiers)
     return identity.at_version(qualifiers.get("tag", ""))
 
 
-def product_of(spec: artifact_pb2.ArtifactSpec, measured_digest: str = "") -> Product:
-    """Returns a release as a product. With what a node has measured, the digests of that platform name it, too."""
+def release_product(spec: artifact_pb2.ArtifactSpec, measured_digest: str = "") -> Product:
+    """Returns the VEX product for a release, including the digests of the platform that matches `measured_digest`."""
     digests = {spec.digest}
     for content in spec.platforms:
         if len(spec.platforms) == 1 or installed_digest(content) == measured_digest:
             digests |= {content.digest, installed_digest(content)}
     packages = [(Package("generic", "", spec.component), spec.version)]
-    declared = identity_of(spec.purl)
+    declared = parse_identity(spec.purl)
     repository = declared.repository
     if declared.purl is not None:
         version = "" if declared.digest else declared.purl.version
@@ -147,21 +151,21 @@ def product_of(spec: artifact_pb2.ArtifactSpec, measured_digest: str = "") -> Pr
         path, _, image = spec.payload_uri.partition("@")[0].rpartition("/")
         name = (image.partition(":")[0] or spec.component).lower()
         packages.append((Package("oci", "", name), spec.version))
-        repository = _repository(path and f"{path}/{name}", name)
+        repository = _normalize_repository(path and f"{path}/{name}", name)
     return Product(spec.component, spec.version, frozenset(digests), tuple(packages), repository)
 
 
-def all_of(answers: Iterable[bool | None]) -> bool | None:
-    """Joins answers with "and"."""
-    return min(answers, key=_ORDER.index)
+def all_of(results: Iterable[bool | None]) -> bool | None:
+    """Returns the three-valued AND of the results."""
+    return min(results, key=_ORDER.index)
 
 
-def any_of(answers: Iterable[bool | None]) -> bool | None:
-    """Joins answers with "or"."""
-    return max(answers, key=_ORDER.index, default=False)
+def any_of(results: Iterable[bool | None]) -> bool | None:
+    """Returns the three-valued OR of the results."""
+    return max(results, key=_ORDER.index, default=False)
 
 
-def _repository(url: str, name: str) -> str:
-    """Tools write it with and without a scheme and the image's name."""
+def _normalize_repository(url: str, name: str) -> str:
+    """Normalizes a repository URL, which tools write with or without the scheme and the image name."""
     path = url.lower().rpartition("://")[2].rstrip("/")
     return path and f"{path.removesuffix(f'/{name}')}/{name}"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from controller.features.graph import grouped as grouping
-from controller.features.graph.surroundings import Surroundings
+from controller.features.graph.surroundings import FleetTopology
 from souverix.formatting import enum_field_name
 from souverix.v1 import graph_pb2, node_pb2
 from tests.unit.controller.features.graph.graph_steps import (
@@ -122,13 +122,13 @@ async def test_impacts_sum_up_to_those_of_single_nodes(fleet: Controller) -> Non
 async def test_nodes_without_a_relationship_are_not_read(
     fleet: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, node = set(), Surroundings.node
+    read, node = set(), FleetTopology.node
 
-    def noted(self: Surroundings, vertex: str) -> Any:
+    def noted(self: FleetTopology, vertex: str) -> Any:
         read.add(vertex)
         return node(self, vertex)
 
-    monkeypatch.setattr(Surroundings, "node", noted)
+    monkeypatch.setattr(FleetTopology, "node", noted)
     await grouped(fleet, failing_vertex="controllers/global-control")
     assert read & {"nodes/n2", "nodes/n3"} == {"nodes/n2"}
 
@@ -137,7 +137,7 @@ async def test_a_graph_that_is_too_large_says_so_and_has_no_loose_edge(
     fleet: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert not (await grouped(fleet)).truncated
-    monkeypatch.setattr(grouping, "MAX_OF_A_KIND", 2)
+    monkeypatch.setattr(grouping, "MAX_PER_KIND", 2)
     reply = await grouped(fleet, failing_vertex="controllers/global-control")
     assert reply.truncated
     ends = {end for edge in reply.edges for end in (getattr(edge, "from"), edge.to)}

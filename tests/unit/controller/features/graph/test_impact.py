@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from hypothesis import given
 
-from controller.features.graph.traversal import Affected, affected_by
+from controller.features.graph.traversal import AffectedVertex, find_affected
 from controller.fleet.vertices import Edge
 from tests.unit.controller.features.graph.graphs import edge, inwards, outwards
 from tests.unit.controller.features.graph.random_graphs import EDGES
 
 
-def impact(edges: set[Edge], *failing: str, depth: int = 32) -> list[Affected]:
-    found, truncated = affected_by(
+def impact(edges: set[Edge], *failing: str, depth: int = 32) -> list[AffectedVertex]:
+    found, truncated = find_affected(
         set(failing), inwards(edges), outwards(edges), lambda v: True, depth
     )
     assert not truncated
@@ -63,7 +63,7 @@ def test_another_way_is_counted() -> None:
 def test_depth_and_limit_bound_it() -> None:
     chain = {edge(f"v{i + 1}", f"v{i}") for i in range(9)}
     assert len(impact(chain, "v0", depth=3)) == 3
-    found, truncated = affected_by(
+    found, truncated = find_affected(
         {"v0"}, inwards(chain), outwards(chain), lambda v: True, 32, limit=4
     )
     assert (len(found), truncated) == (4, True)
@@ -71,5 +71,7 @@ def test_depth_and_limit_bound_it() -> None:
 
 def test_what_does_not_pass_a_loss_on_ends_it() -> None:
     chain = {edge("node", "child"), edge("child", "parent")}
-    found, _ = affected_by({"parent"}, inwards(chain), outwards(chain), lambda v: v != "child", 32)
+    found, _ = find_affected(
+        {"parent"}, inwards(chain), outwards(chain), lambda v: v != "child", 32
+    )
     assert [each.vertex for each in found] == ["child"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.features.graph.traversal import neighborhood_of
+from controller.features.graph.traversal import find_neighborhood
 from controller.fleet.vertices import Edge
 from tests.unit.controller.features.graph.graphs import both_ways, edge, outwards
 from tests.unit.controller.features.graph.random_graphs import EDGES
@@ -25,7 +25,7 @@ def naive_distances(edges: set[Edge], root: str, depth: int, *, directed: bool) 
 
 @given(edges=EDGES, depth=st.integers(0, 6), directed=st.booleans())
 def test_it_finds_what_a_naive_search_finds(edges: set[Edge], depth: int, directed: bool) -> None:
-    found = neighborhood_of("a", (outwards if directed else both_ways)(edges), depth)
+    found = find_neighborhood("a", (outwards if directed else both_ways)(edges), depth)
     expected = naive_distances(edges, "a", depth, directed=directed)
     assert dict(zip(found.vertices, found.distances, strict=True)) == expected
     assert found.vertices == sorted(expected, key=lambda v: (expected[v], v))
@@ -41,8 +41,8 @@ def test_it_finds_what_a_naive_search_finds(edges: set[Edge], depth: int, direct
 
 @given(edges=EDGES, limit=st.integers(1, 8))
 def test_a_limit_cuts_and_says_so(edges: set[Edge], limit: int) -> None:
-    whole = neighborhood_of("a", both_ways(edges), 8)
-    part = neighborhood_of("a", both_ways(edges), 8, limit=limit)
+    whole = find_neighborhood("a", both_ways(edges), 8)
+    part = find_neighborhood("a", both_ways(edges), 8, limit=limit)
     assert len(part.vertices) <= limit
     assert part.truncated == (len(whole.vertices) > limit)
     assert set(part.vertices) <= set(whole.vertices)
@@ -50,4 +50,4 @@ def test_a_limit_cuts_and_says_so(edges: set[Edge], limit: int) -> None:
 
 def test_what_is_not_shown_is_not_gone_through() -> None:
     edges = both_ways([edge("a", "b"), edge("b", "c")])
-    assert neighborhood_of("a", edges, 5, lambda v: v != "b").vertices == ["a"]
+    assert find_neighborhood("a", edges, 5, lambda v: v != "b").vertices == ["a"]

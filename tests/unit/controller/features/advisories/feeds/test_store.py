@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from controller.features.advisories.feeds import archives, store
-from controller.features.advisories.feeds.archives import BadFile, records_in
+from controller.features.advisories.feeds.archives import InvalidFeedFile, read_records
 from controller.features.advisories.feeds.importing import import_into
-from controller.features.advisories.feeds.packs import Merged, merge_pack, write_pack
-from controller.features.advisories.feeds.states import stamp_of
+from controller.features.advisories.feeds.packs import PackMergeResult, merge_pack, write_pack
+from controller.features.advisories.feeds.states import compute_stamp
 from tests.advisories import record
 from tests.feeds import archive_of
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
@@ -37,7 +37,7 @@ class Store(store.FeedStore):
         write_pack(self, "PyPI", held.imports if held else {}, file := io.BytesIO())
         return file.getvalue()
 
-    def take(self, pack: bytes) -> Merged:
+    def take(self, pack: bytes) -> PackMergeResult:
         return merge_pack(self, io.BytesIO(pack))
 
     @property
@@ -72,8 +72,8 @@ def test_no_damaged_byte_loses_or_changes_a_record_unnoticed(tmp_path: Path) -> 
     for at in range(2, len(good)):
         for bit in (1, 128):
             path.write_bytes(good[:at] + bytes([good[at] ^ bit]) + good[at + 1 :])
-            with suppress(BadFile):
-                assert [content for _, content in records_in(path)] == records, at
+            with suppress(InvalidFeedFile):
+                assert [content for _, content in read_records(path)] == records, at
 
 
 def test_a_damaged_archive_changes_nothing(one: Store) -> None:
@@ -81,7 +81,7 @@ def test_a_damaged_archive_changes_nothing(one: Store) -> None:
     before, good = one.states(), archive(5, 3)
     at = good.index(b"2.json") + 20
     for bad in (good[:-9], good[:at] + bytes(9) + good[at + 9 :], b"", b"<html>", archive_of([])):
-        with pytest.raises(BadFile):
+        with pytest.raises(InvalidFeedFile):
             one.add(bad)
         assert (one.states(), one.get(["P-1"])) == (before, [])
 
@@ -99,7 +99,7 @@ def test_an_import_has_bounds(
 ) -> None:
     for name, value in limits.items():
         monkeypatch.setattr(module, name, value)
-    with pytest.raises((BadFile, OSError), match=said):
+    with pytest.raises((InvalidFeedFile, OSError), match=said):
         one.add(archive(1, 9))
     assert not one.has
 
@@ -159,7 +159,7 @@ def test_a_pack_without_its_base_does_not_make_a_feed_whole(stores: list[Store])
     zone.take(first := top.pack_for(zone))
     top.add(archive(2, 4))
     assert restored.take(top.pack_for(zone)) == ("PyPI", False, frozenset({"P-3"}))
-    with pytest.raises(BadFile):
+    with pytest.raises(InvalidFeedFile):
         restored.take(first[:-9])
     assert restored.has == {"PyPI": (1, None)}
     restored.take(top.pack_for(restored))
@@ -179,7 +179,9 @@ def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store],
         chance.choice(stores).take(chance.choice(packs[-4:]))
     for sender, other in permutations(stores, 2):
         other.take(sender.pack_for(other))
-    first, second, third = ((each.get(newest), stamp_of(each.states().values())) for each in stores)
+    first, second, third = (
+        (each.get(newest), compute_stamp(each.states().values())) for each in stores
+    )
     assert first == second == third
     assert {each.id: time.gmtime(each.modified_ms / 1000).tm_mday for each in first[0]} == newest
 

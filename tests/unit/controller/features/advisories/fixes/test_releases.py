@@ -254,7 +254,7 @@ async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Contr
 async def test_the_limit_holds_in_a_zone_that_has_never_run_the_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(releases, "FETCH_S", 60.0)
+    monkeypatch.setattr(releases, "FETCH_TIMEOUT_S", 60.0)
     monkeypatch.setattr(sboms, "FETCH_WAIT_S", 60.0)
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")

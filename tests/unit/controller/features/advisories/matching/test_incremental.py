@@ -19,10 +19,10 @@ from controller.features.advisories.matching import matcher as matcher_module
 from controller.features.advisories.matching.matcher import MAX_ORIGINS, OTHER_ORIGINS, Matcher
 from controller.features.advisories.matching.matches import Matches
 from controller.features.advisories.matching.postings import components_in, documents_with
-from controller.features.advisories.matching.survey import Stores, Survey
-from controller.features.advisories.matching.uses import Place, Uses
+from controller.features.advisories.matching.survey import MatchStores, Survey
+from controller.features.advisories.matching.uses import SbomLocation, SbomUses
 from controller.features.advisories.osv.ecosystems import package_key
-from controller.features.advisories.osv.evaluation import Status, evaluate
+from controller.features.advisories.osv.evaluation import MatchStatus, evaluate
 from controller.features.advisories.osv.records import Advisory, read_advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.advisories.vex.suppressions import Suppressions
@@ -60,7 +60,7 @@ CATALOGUE = [
 class World:
     """Both stores, and plain copies of what is in them."""
 
-    def __init__(self, stores: Stores) -> None:
+    def __init__(self, stores: MatchStores) -> None:
         self.stores = stores
         self.matcher = Matcher(*stores)
         self.advisories: dict[str, Advisory] = {}
@@ -80,7 +80,9 @@ class World:
     def survey(self, matches: Matches, pairs: list[tuple[int, int]]) -> Survey:
         """Returns a survey of pairs of row and document."""
         rows, documents = np.array(pairs).T
-        uses = Uses(documents, rows, np.zeros_like(rows), [Place("zone")], len(set(rows)))
+        uses = SbomUses(
+            documents, rows, np.zeros_like(rows), [SbomLocation("zone")], len(set(rows))
+        )
         feeds = list(self.stores.feeds.feeds().values())
         return Survey(self.stores, matches, feeds, Suppressions(), uses)
 
@@ -91,7 +93,7 @@ class World:
             about = [each for each in in_force if package_key(component) in each.entries]
             for id_, names in vulnerability_names(about).items():
                 verdict = evaluate(self.advisories[id_], component)
-                for name in names if verdict.status is not Status.NOT_AFFECTED else ():
+                for name in names if verdict.status is not MatchStatus.NOT_AFFECTED else ():
                     verdicts[name, component].append(verdict)
                     rows[name, component].add(row)
         return {
@@ -103,7 +105,7 @@ class World:
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[World]:
     with closing(FeedStore(tmp_path / "f")) as feeds, closing(SbomStore(tmp_path / "s")) as sboms:
-        yield World(Stores(feeds, sboms))
+        yield World(MatchStores(feeds, sboms))
 
 
 def random_record(chance: random.Random, step: int) -> bytes:
@@ -218,8 +220,8 @@ def test_the_main_stream_does_not_overrule_the_advisory_of_an_update_stream(worl
         matches = world.matcher.update()
     verdicts = matches.vulnerabilities["CVE-1"].verdicts
     assert {matches.components[id_].version: each[:2] for id_, each in verdicts.items()} == {
-        "3-17.el9_2": (Status.AFFECTED, "3-18.el9_2"),
-        "3-18.el9_2": (Status.UNKNOWN, ""),
-        "3-16.el9": (Status.AFFECTED, "3-28.el9_4"),
+        "3-17.el9_2": (MatchStatus.AFFECTED, "3-18.el9_2"),
+        "3-18.el9_2": (MatchStatus.UNKNOWN, ""),
+        "3-16.el9": (MatchStatus.AFFECTED, "3-28.el9_4"),
     }
     assert matches.vulnerabilities == Matcher(*world.stores).update().vulnerabilities

@@ -8,42 +8,44 @@ import pytest
 
 from controller.features.advisories.osv.evaluation import (
     NOT_AFFECTED,
-    Doubt,
-    Status,
-    Verdict,
-    doubt_about,
+    MatchStatus,
+    MatchVerdict,
+    UnknownReason,
     evaluate,
+    find_metadata_gap,
 )
 from controller.features.advisories.osv.records import read_advisory
-from controller.features.advisories.osv.severity import Level, Severity
+from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.sbom import Component, read_sbom
 from tests.advisories import CASES, case
 
 
-def yes(fixed: str, level: Level = Level.UNKNOWN, score: float = 0) -> Verdict:
-    return Verdict(Status.AFFECTED, fixed, Severity(level, score))
+def yes(fixed: str, level: SeverityLevel = SeverityLevel.UNKNOWN, score: float = 0) -> MatchVerdict:
+    return MatchVerdict(MatchStatus.AFFECTED, fixed, SeverityRating(level, score))
 
 
-def unknown(doubt: Doubt) -> Verdict:
-    return Verdict(Status.UNKNOWN, doubt=doubt)
+def unknown(doubt: UnknownReason) -> MatchVerdict:
+    return MatchVerdict(MatchStatus.UNKNOWN, doubt=doubt)
 
 
 OUTCOMES = {
     "debian-backport": {},
     "debian-source-version": {"debian-12 libalder1": yes("5.0-2+deb12u1")},
     "debian-same-flaw-again": {"debian-12 libalder1": yes("5.0-2+deb12u1")},
-    "debian-unfixed": {"debian-12 birch": yes("", Level.UNIMPORTANT)},
+    "debian-unfixed": {"debian-12 birch": yes("", SeverityLevel.UNIMPORTANT)},
     "withdrawn": {},
-    "ubuntu-purl-names-the-fix": {"ubuntu-22.04 libcedar2": yes("3.1-1ubuntu0.3", Level.LOW)},
+    "ubuntu-purl-names-the-fix": {
+        "ubuntu-22.04 libcedar2": yes("3.1-1ubuntu0.3", SeverityLevel.LOW)
+    },
     "redhat-streams": {"rhel-9 elm-libs": yes("1:3.0.7-28.el9_4")},
     "alma-related": {"almalinux-9 elm-libs": yes("1:3.0.7-28.el9_4")},
-    "alma-other-module-stream": {"almalinux-9 fir": unknown(Doubt.OTHER_STREAM)},
-    "maven-three-entries": {"image logger-core": yes("2.15.0", Level.CRITICAL, 10.0)},
+    "alma-other-module-stream": {"almalinux-9 fir": unknown(UnknownReason.OTHER_STREAM)},
+    "maven-three-entries": {"image logger-core": yes("2.15.0", SeverityLevel.CRITICAL, 10.0)},
     "go-zero-is-no-version": {"image hazel": yes("0.17.0")},
-    "go-custom-ranges": {"image ivy": unknown(Doubt.CUSTOM_RANGE)},
+    "go-custom-ranges": {"image ivy": unknown(UnknownReason.CUSTOM_RANGE)},
     "pypi-unsorted": {"image juniper-tools": yes("2.15.9")},
-    "pypi-bound-is-no-version": {"image juniper-tools": unknown(Doubt.BAD_RANGE)},
+    "pypi-bound-is-no-version": {"image juniper-tools": unknown(UnknownReason.BAD_RANGE)},
 }
 
 
@@ -65,7 +67,7 @@ def test_a_case_has_its_outcome_and_affects_nothing_else(name: str) -> None:
 
 
 def test_all_components_of_the_cases_can_be_matched() -> None:
-    assert set(map(doubt_about, components().values())) == {None}
+    assert set(map(find_metadata_gap, components().values())) == {None}
 
 
 def test_one_cve_is_one_vulnerability_and_two_stay_two() -> None:

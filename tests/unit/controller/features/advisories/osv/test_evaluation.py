@@ -6,7 +6,12 @@ from typing import Any
 
 import pytest
 
-from controller.features.advisories.osv.evaluation import Doubt, Status, doubt_about, evaluate
+from controller.features.advisories.osv.evaluation import (
+    MatchStatus,
+    UnknownReason,
+    evaluate,
+    find_metadata_gap,
+)
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.supply.sboms.sbom import Component, read_contents
 from tests.advisories import affected, record
@@ -22,7 +27,9 @@ def component(purl: str) -> Component:
 def answer(purl: str, *entries: dict[str, Any]) -> str:
     """Returns `NO`, a doubt, or the fixed version."""
     verdict = evaluate(read_advisory(record("x_1", *entries)), component(purl))
-    return NO if verdict.status is Status.NOT_AFFECTED else verdict.doubt or verdict.fixed_version
+    return (
+        NO if verdict.status is MatchStatus.NOT_AFFECTED else verdict.doubt or verdict.fixed_version
+    )
 
 
 @pytest.mark.parametrize(
@@ -37,8 +44,11 @@ def answer(purl: str, *entries: dict[str, Any]) -> str:
         ("introduced=1 limit=2 limit=3", {"2": UNFIXED, "3": NO}),
         ("introduced=1 limit=2 limit=*", {"3": UNFIXED}),
         ("introduced=0", {"latest": UNFIXED, "": UNFIXED}),
-        ("introduced=0 fixed=2", {"latest": Doubt.BAD_VERSION, "": Doubt.BAD_VERSION}),
-        ("fixed=2", {"1": Doubt.BAD_RANGE}),
+        (
+            "introduced=0 fixed=2",
+            {"latest": UnknownReason.BAD_VERSION, "": UnknownReason.BAD_VERSION},
+        ),
+        ("fixed=2", {"1": UnknownReason.BAD_RANGE}),
     ],
 )
 def test_events(events: str, answers: dict[str, str]) -> None:
@@ -49,7 +59,7 @@ def test_events(events: str, answers: dict[str, str]) -> None:
 def test_a_listed_version_is_affected_whatever_the_ranges_say() -> None:
     entry = affected("PyPI", "oak", "introduced=0 fixed=soon", versions=["old", "3.0"])
     answers = [answer(f"pypi/oak@{version}", entry) for version in ("3.0.0", "old", "4")]
-    assert answers == [UNFIXED, UNFIXED, Doubt.BAD_RANGE]
+    assert answers == [UNFIXED, UNFIXED, UnknownReason.BAD_RANGE]
 
 
 def test_two_spellings_of_a_version_are_one_bound() -> None:
@@ -59,7 +69,7 @@ def test_two_spellings_of_a_version_are_one_bound() -> None:
 
 def test_commits_alone_decide_nothing() -> None:
     entry = affected("PyPI", "oak", "", ranges=[{"type": "GIT", "events": [{"introduced": "0"}]}])
-    assert answer("pypi/oak@1", entry) == Doubt.BAD_RANGE
+    assert answer("pypi/oak@1", entry) == UnknownReason.BAD_RANGE
     assert answer("pypi/oak@1", entry | {"versions": ["2"]}) == NO
 
 
@@ -93,22 +103,22 @@ def test_each_ecosystem_finds_its_packages(ecosystem: str, name: str, purl: str)
 
 def test_without_the_release_nothing_is_certain() -> None:
     entry = affected("Debian:12", "oak", "introduced=0 fixed=2")
-    assert answer("deb/debian/oak@1", entry) == Doubt.NO_RELEASE
+    assert answer("deb/debian/oak@1", entry) == UnknownReason.NO_RELEASE
     assert answer("deb/debian/oak@1?distro=debian-11", entry) == NO
 
 
 @pytest.mark.parametrize(
     ("purl", "doubt"),
     [
-        ("conda/oak@1", Doubt.NO_ECOSYSTEM),
-        ("deb/raspbian/oak@1?distro=raspbian-12", Doubt.NO_ECOSYSTEM),
-        ("deb/debian/liboak@1?distro=debian-12", Doubt.NO_SOURCE),
-        ("deb/debian/liboak@1?upstream=oak", Doubt.NO_RELEASE),
-        ("maven/oak@1", Doubt.NO_NAMESPACE),
+        ("conda/oak@1", UnknownReason.NO_ECOSYSTEM),
+        ("deb/raspbian/oak@1?distro=raspbian-12", UnknownReason.NO_ECOSYSTEM),
+        ("deb/debian/liboak@1?distro=debian-12", UnknownReason.NO_SOURCE),
+        ("deb/debian/liboak@1?upstream=oak", UnknownReason.NO_RELEASE),
+        ("maven/oak@1", UnknownReason.NO_NAMESPACE),
     ],
 )
-def test_what_advisories_may_fail_to_name_is_in_doubt(purl: str, doubt: Doubt) -> None:
-    assert doubt_about(component(purl)) is doubt
+def test_what_advisories_may_fail_to_name_is_in_doubt(purl: str, doubt: UnknownReason) -> None:
+    assert find_metadata_gap(component(purl)) is doubt
 
 
 def test_a_build_of_an_update_stream_is_judged_by_that_stream() -> None:
@@ -133,7 +143,7 @@ def test_ubuntu_pro_fixes_the_release_and_fips_is_apart() -> None:
 
 def test_a_product_on_top_of_a_distribution_may_be_meant() -> None:
     entry = affected("Red Hat:openshift:4.14::el9", "oak", "introduced=0 fixed=2-1.el9")
-    assert answer("rpm/redhat/oak@1-1?distro=rhel-9.4", entry) == Doubt.OTHER_STREAM
+    assert answer("rpm/redhat/oak@1-1?distro=rhel-9.4", entry) == UnknownReason.OTHER_STREAM
     assert answer("rpm/redhat/oak@1-1?distro=rhel-8.9", entry) == NO
 
 
@@ -141,4 +151,4 @@ def test_only_a_fix_of_the_same_module_series_is_certain() -> None:
     entry = affected("AlmaLinux:9", "oak", "introduced=0 fixed=8.2.9-1.module_el9")
     builds = ("8.2.1-1.module_el9", "8.1.1-1.module_el9", "8.0.1-1.el9")
     answers = [answer(f"rpm/almalinux/oak@{each}?distro=almalinux-9.4", entry) for each in builds]
-    assert answers == ["8.2.9-1.module_el9", Doubt.OTHER_STREAM, Doubt.OTHER_STREAM]
+    assert answers == ["8.2.9-1.module_el9", UnknownReason.OTHER_STREAM, UnknownReason.OTHER_STREAM]

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from controller.features.advisories.osv.evaluation import evaluate
-from controller.features.advisories.osv.records import MAX_EVENTS, BadAdvisory, read_advisory
-from controller.features.advisories.osv.severity import Level
+from controller.features.advisories.osv.records import MAX_EVENTS, InvalidAdvisory, read_advisory
+from controller.features.advisories.osv.severity import SeverityLevel
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.sbom import read_sbom
 from tests.advisories import affected, case, record
@@ -40,7 +40,7 @@ V4 = {"type": "CVSS_V4", "score": "CVSS:4.0/AV:N/AC:L/AT:N/PR:N/UI:N/VC:H/VI:H/V
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_a_bad_record_is_refused_with_the_reason(content: bytes, reason: str) -> None:
-    with pytest.raises(BadAdvisory, match=reason):
+    with pytest.raises(InvalidAdvisory, match=reason):
         read_advisory(content)
 
 
@@ -60,7 +60,7 @@ def test_a_record_of_any_shape_is_refused_or_can_be_used() -> None:
     for variant in variants(json.loads(case("osv-ubuntu-purl-names-the-fix"))):
         try:
             advisory = read_advisory(json.dumps(variant).encode())
-        except BadAdvisory as error:
+        except InvalidAdvisory as error:
             texts = [str(error)]
         else:
             verdict = evaluate(advisory, component)
@@ -80,19 +80,27 @@ def test_times_and_the_summary() -> None:
 @pytest.mark.parametrize(
     ("of_record", "of_entry", "severity"),
     [
-        ({}, {}, (Level.UNKNOWN, 0)),
-        ({"severity": [V3 | {"score": "7.5"}]}, {}, (Level.UNKNOWN, 0)),
-        ({"severity": [V2]}, {}, (Level.HIGH, 10)),
-        ({"severity": [V2, V3]}, {}, (Level.HIGH, 7.5)),
-        ({}, {"severity": [V4]}, (Level.CRITICAL, 9.3)),
-        ({"database_specific": {"severity": "MODERATE"}}, {}, (Level.MEDIUM, 0)),
-        ({"severity": [V3]}, {"ecosystem_specific": {"urgency": "low**"}}, (Level.LOW, 0)),
-        ({"severity": [V3]}, {"ecosystem_specific": {"urgency": "high"}}, (Level.HIGH, 7.5)),
-        ({"severity": [V3]}, {"ecosystem_specific": {"urgency": "end-of-life"}}, (Level.HIGH, 7.5)),
+        ({}, {}, (SeverityLevel.UNKNOWN, 0)),
+        ({"severity": [V3 | {"score": "7.5"}]}, {}, (SeverityLevel.UNKNOWN, 0)),
+        ({"severity": [V2]}, {}, (SeverityLevel.HIGH, 10)),
+        ({"severity": [V2, V3]}, {}, (SeverityLevel.HIGH, 7.5)),
+        ({}, {"severity": [V4]}, (SeverityLevel.CRITICAL, 9.3)),
+        ({"database_specific": {"severity": "MODERATE"}}, {}, (SeverityLevel.MEDIUM, 0)),
+        ({"severity": [V3]}, {"ecosystem_specific": {"urgency": "low**"}}, (SeverityLevel.LOW, 0)),
+        (
+            {"severity": [V3]},
+            {"ecosystem_specific": {"urgency": "high"}},
+            (SeverityLevel.HIGH, 7.5),
+        ),
+        (
+            {"severity": [V3]},
+            {"ecosystem_specific": {"urgency": "end-of-life"}},
+            (SeverityLevel.HIGH, 7.5),
+        ),
     ],
 )
 def test_severity(
-    of_record: dict[str, Any], of_entry: dict[str, Any], severity: tuple[Level, float]
+    of_record: dict[str, Any], of_entry: dict[str, Any], severity: tuple[SeverityLevel, float]
 ) -> None:
     ((entry,),) = read_advisory(record("x_1", OAK | of_entry, **of_record)).entries.values()
     assert entry.severity == severity

@@ -9,9 +9,13 @@ from typing import Any
 
 import pytest
 
-from controller.features.advisories.vex.documents import MAX_CONTENT_BYTES, Verdict, verify_document
-from controller.features.advisories.vex.products import HOST, Product, product_of
-from controller.features.advisories.vex.suppressions import Source, Suppressions
+from controller.features.advisories.vex.documents import (
+    MAX_CONTENT_BYTES,
+    VexVerdict,
+    verify_document,
+)
+from controller.features.advisories.vex.products import HOST, Product, release_product
+from controller.features.advisories.vex.suppressions import Suppressions, SuppressionSource
 from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import Component
 from controller.fleet.supply.trust import SupplyTrust, read_signer
@@ -35,15 +39,15 @@ from tests.unit.controller.features.advisories.vex.signing import (
 from tests.unit.controller.features.supply.signers import DAY_MS, Authority, der, statement
 
 NOW_MS = 1_800_000_000_000
-SOURCE = Source("document", frozenset({"zone"}), "user:alice")
-IMAGE = product_of(gateway(payload_uri=f"registry.example/team/gateway@{DIGEST}"))
-NEXT_IMAGE = product_of(gateway(version="2", digest=OTHER_DIGEST))
+SOURCE = SuppressionSource("document", frozenset({"zone"}), "user:alice")
+IMAGE = release_product(gateway(payload_uri=f"registry.example/team/gateway@{DIGEST}"))
+NEXT_IMAGE = release_product(gateway(version="2", digest=OTHER_DIGEST))
 JAR = Component(Package("maven", "org.example.logging", "logger-core"), "2.14.1")
 DEB = Component(Package("deb", "ubuntu", "libcedar2"), "1:3.1-1", "cedar", "3.1-1", "22.04")
 RPM = Component(Package("rpm", "redhat", "elm-libs"), "1:3.0.7-27.el9", "elm", "", "9.4")
 
 
-def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: Any) -> Verdict:
+def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: Any) -> VexVerdict:
     trust = SupplyTrust("zone", (read_signer(vendor(**signer)),), frozenset(), 0, "")
     return verify_document(signed(spec) if isinstance(spec, bytes) else spec, trust, now_ms)
 
@@ -88,7 +92,9 @@ def test_a_statement_about_one_platform_leaves_the_other() -> None:
     platforms = [{"digest": OTHER_DIGEST, "image_id": "arm"}, {"digest": "x", "image_id": "amd"}]
     spec, document = gateway(platforms=platforms), openvex(OTHER_DIGEST)
     assert [
-        each for each in ("arm", "amd", "") if suppresses(document, product=product_of(spec, each))
+        each
+        for each in ("arm", "amd", "")
+        if suppresses(document, product=release_product(spec, each))
     ] == ["arm"]
 
 
