@@ -11,7 +11,7 @@ from pathlib import Path
 from souverix.pkcs11.keys import (
     as_signing_key,
     open_key,
-    stored_key,
+    read_key_argument,
 )
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import is_uri
@@ -228,7 +228,7 @@ def keygen(out: Path) -> None:
 def genesis(root_key: str, key: Path, controller: str, domain: str, out: Path) -> None:
     """Sign a new federation's genesis record and print the value for trust.root_public_key."""
     try:
-        if is_uri(key_data := stored_key(root_key)):
+        if is_uri(key_data := read_key_argument(root_key)):
             root = Ed25519Signer(as_signing_key(open_key(key_data, ask_pin)))
         else:
             root = Ed25519Signer.load(Path(root_key))

@@ -70,7 +70,7 @@ async def restart_on_failure(start: Callable[[], Coroutine[Any, Any, T]]) -> T:
 
 
 async def first_done(*works: Coroutine[Any, Any, T]) -> T:
-    """Runs coroutines until one of them ends, and cancels the others. Returns its result, or raises its exception."""
+    """Runs coroutines until one finishes, then cancels the others. Returns or raises the first one's outcome."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -87,7 +87,7 @@ def coroutine_name(work: Coroutine[Any, Any, Any]) -> str:
 
 
 def is_on_event_loop() -> bool:
-    """Tells whether this thread runs an event loop, and so must not block."""
+    """Returns whether the current thread is running an event loop, and therefore must not block."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:

@@ -17,7 +17,7 @@ from controller.config.sections import (
 from souverix.dial.proxies import join_host_port, parse_ip, split_host_port
 from souverix.formats.backup.keys import parse_recipient
 from souverix.pkcs11.uri import KeyUri
-from souverix.settings.addresses import host_of, is_loopback, is_private_url, shared_ports
+from souverix.settings.addresses import find_port_conflicts, is_loopback, is_private_url, parse_host
 from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
 from souverix.trust.errors import KeyUnreadable
@@ -93,7 +93,7 @@ def find_config_problems(config: ControllerConfig) -> Iterator[str]:
         except KeyUnreadable as error:
             yield f"backup.encrypt_to is invalid: {error}"
     receiver = config.audit_receiver
-    if receiver is not None and not receiver.tls and not is_loopback(host_of(receiver.address)):
+    if receiver is not None and not receiver.tls and not is_loopback(parse_host(receiver.address)):
         yield "audit_receiver.tls must be true unless audit_receiver.address is a loopback address"
     yield from _trust_problems(config)
     yield from _listener_problems(config)
@@ -167,14 +167,14 @@ def _listener_problems(config: ControllerConfig) -> Iterator[str]:
         yield "access.oidc.issuer must be an https:// URL for key discovery, unless access.oidc.jwks is set"
     if listen.user_address and config.tls is None:
         yield "listen.user_address requires a [tls] section, because tokens are only accepted over TLS"
-    yield from shared_ports(listen_addresses(config))
+    yield from find_port_conflicts(listen_addresses(config))
     for name, address in (
         ("listen.address", listen.address),
         ("listen.user_address", listen.user_address),
         ("listen.enrollment_address", listen.enrollment_address),
         *(("parent.addresses", a) for a in (config.parent.addresses if config.parent else ())),
     ):
-        if address and config.tls is None and not is_loopback(host_of(address)):
+        if address and config.tls is None and not is_loopback(parse_host(address)):
             yield (
                 f"{name} {address!r} is not a loopback address, so TLS is required: add a [tls] section"
             )

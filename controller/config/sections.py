@@ -23,7 +23,13 @@ from controller.fleet.attention import rules
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.lifecycle.evidence import Automation
 from souverix.payloads.link_limits import LinkLimits
-from souverix.settings.addresses import Address, Host, LoopbackAddress, advertised, is_safe_url
+from souverix.settings.addresses import (
+    Address,
+    Host,
+    LoopbackAddress,
+    advertised_address,
+    is_safe_url,
+)
 from souverix.settings.declaration import Rule, above_zero, at_least, one_of
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.trust.authority import MAX_LEAF_LIFETIME
@@ -81,7 +87,7 @@ class ListenSection:
 
     def advertised(self, address: str) -> str:
         """Returns a listener's advertised address, or "" if the listener is disabled or its host is unknown."""
-        return advertised(address, self.host)
+        return advertised_address(address, self.host)
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,11 +43,11 @@ from souverix.join.listener import PinnedRoots, call_controller
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.join.token import Token
 from souverix.pkcs11.keys import (
-    ensure_authority_key,
+    ensure_ca_key,
 )
 from souverix.pkcs11.options import new_key_option
 from souverix.pkcs11.uri import KeyUri
-from souverix.settings.addresses import address_of, is_host, is_ip_address, is_loopback
+from souverix.settings.addresses import is_host, is_ip_address, is_loopback, join_host_port
 from souverix.settings.options import combined, option
 from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.errors import TrustError
@@ -287,7 +287,7 @@ class Installation:
         if self.ca_key is None:
             return None
         with as_service_user():
-            return ensure_authority_key(self.ca_key)
+            return ensure_ca_key(self.ca_key)
 
     def write_keys(
         self, signer: Ed25519Signer, ca: Authority, roots: Sequence[x509.Certificate]
@@ -411,7 +411,7 @@ class Installation:
         """Returns the bind address for a listener on `port`."""
         # Bind all addresses: a host name often resolves to loopback locally, and behind NAT the advertised address is
         # not assigned to any local interface.
-        return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
+        return join_host_port(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
 
 
 def _token_digest(token: Token) -> bytes:

@@ -28,12 +28,12 @@ from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.keys import new_key
 from souverix.join.token import Token
 from souverix.pkcs11.keys import (
-    ensure_authority_key,
+    ensure_ca_key,
     ensure_signing_key,
 )
 from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
-from souverix.settings.addresses import address_of
+from souverix.settings.addresses import join_host_port
 from souverix.settings.options import option
 from souverix.trust.authority import Authority, new_root
 from souverix.trust.certificates import fingerprint
@@ -91,7 +91,7 @@ def init_command(
         log = installation.preflight()
         now, key = utc_now(), installation.key_in_pkcs11() or new_tls_key()
         root = new_root(
-            ensure_authority_key(root_ca_key, ask_pin) if root_ca_key else new_tls_key(),
+            ensure_ca_key(root_ca_key, ask_pin) if root_ca_key else new_tls_key(),
             trust_domain,
             domain,
             now,
@@ -174,7 +174,7 @@ def _write_first_token(installation: Installation, admin: str, root_fingerprint:
         name=admin,
         path=[installation.domain],
         root_sha256=bytes.fromhex(root_fingerprint),
-        addresses=[address_of(installation.host, installation.port)],
-        enrollment_addresses=[address_of(installation.host, installation.enrollment_port)],
+        addresses=[join_host_port(installation.host, installation.port)],
+        enrollment_addresses=[join_host_port(installation.host, installation.enrollment_port)],
     )
     return Token(tokens.format_token(installation.domain, tokens.FIRST_ID, secret), details)

@@ -42,7 +42,7 @@ from souverix.join.listener import (
 from souverix.join.pending_key import load_or_create_pending_key
 from souverix.join.token import Token, read_token_options, token_options
 from souverix.settings.options import option
-from souverix.trust.authority import Authority, new_request
+from souverix.trust.authority import Authority, new_csr
 from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.files import write_file
@@ -128,7 +128,7 @@ def join_command(
             installation.record_token(join_token)
             signer, key = _ensure_pending_keys(installation)
             with as_service_user():
-                csr = new_request(key)
+                csr = new_csr(key)
             request = join_pb2.JoinControllerRequest(
                 token=join_token.secret, request=csr, signing_key=signer.public_key
             )

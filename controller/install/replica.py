@@ -54,7 +54,7 @@ from souverix.join.listener import PinnedRoots
 from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
-from souverix.settings.addresses import address_of, advertised, host_of, is_loopback
+from souverix.settings.addresses import advertised_address, is_loopback, join_host_port, parse_host
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
@@ -168,7 +168,7 @@ def _resolve_log_settings(
         binary = find_etcd(
             installation.log.etcd_binary, f"Each replica runs an etcd member. {INSTALL_ETCD}"
         )
-    return {"etcd_binary": binary, "member_address": address_of(installation.host, member_port)}
+    return {"etcd_binary": binary, "member_address": join_host_port(installation.host, member_port)}
 
 
 def _ensure_answer_key(directory: Path) -> EncryptionKey:
@@ -294,7 +294,7 @@ def _adapt_config(text: str, token: Token, installation: Installation, log: dict
         changes["backup"] = {"directory": str(installation.backup_dir)}
     for section, name in _OTHER_LISTENERS:
         address = leader_config.get(section, {}).get(name, "")
-        if advertised(address, "") and not is_loopback(host_of(address)):
+        if advertised_address(address, "") and not is_loopback(parse_host(address)):
             port = int(address.rpartition(":")[2])
             changes.setdefault(section, {})[name] = installation.bound(port)
     return with_settings(text, changes)

@@ -17,7 +17,7 @@ from controller.pki.signing_queue import SigningQueue
 from controller.scheduling.steady_clock import utc_now
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.pkcs11.keys import read_authority_key
+from souverix.pkcs11.keys import read_ca_key
 from souverix.pkcs11.uri import KeyUri
 from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.certificates import (
@@ -256,7 +256,7 @@ def configured_ca(section: CaSection) -> ReloadedAuthority | None:
     passphrase = Path(section.passphrase_file) if section.passphrase_file else None
     if not section.directory:
         return None
-    return ReloadedAuthority(Path(section.directory), passphrase, read_authority_key)
+    return ReloadedAuthority(Path(section.directory), passphrase, read_ca_key)
 
 
 def load_issuer(

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import cast
 
 from controller.config.sections import CaSection
-from souverix.pkcs11.keys import Pkcs11Key, import_key, key_at
+from souverix.pkcs11.keys import Pkcs11Key, import_key, key_from_uri
 from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import FilesUnusable
@@ -28,7 +28,7 @@ def move_to_token(key: TlsKey, uri: KeyUri) -> TlsKey:
     """
     if not isinstance(key, Pkcs11Key):
         return cast(TlsKey, import_key(key, uri))
-    token_key = key_at(replace(uri, label=key.uri.label, id=key.uri.id), key.public_key())
+    token_key = key_from_uri(replace(uri, label=key.uri.label, id=key.uri.id), key.public_key())
     token_key.check()
     return cast(TlsKey, token_key)
 

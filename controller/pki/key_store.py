@@ -22,7 +22,7 @@ from cryptography import x509
 from controller.config.named_files import KEY_DIRECTORY, SHARED_KEYS_FILE
 from controller.pki.signing import Ed25519Signer
 from souverix.pkcs11.keys import (
-    read_authority_key,
+    read_ca_key,
 )
 from souverix.trust.authority import Authority
 from souverix.trust.bounded_files import read_bounded
@@ -152,9 +152,7 @@ class KeyStore:
             return None
         if name not in cache:
             chain = parse_pem(pem)
-            cache[name] = Authority.opened(
-                read_authority_key(pem), chain[:-1] or chain, chain[-1:], at
-            )
+            cache[name] = Authority.opened(read_ca_key(pem), chain[:-1] or chain, chain[-1:], at)
         return cache[name]
 
     def begin(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:

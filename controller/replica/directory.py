@@ -15,7 +15,7 @@ from controller.eventlog.etcd_log import EtcdLog
 from controller.replica.replica import Replica
 from souverix.dial.learning import MAX_REPLICAS
 from souverix.dial.proxies import split_host_port
-from souverix.settings.addresses import address_of
+from souverix.settings.addresses import join_host_port
 from souverix.v1 import replica_pb2
 
 _log = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ def _detect_local_address(endpoints: Sequence[str], listen_address: str) -> str:
             probe.connect(
                 split_host_port(endpoint.rpartition("://")[2])
             )  # Selects a route, sends nothing.
-            return address_of(probe.getsockname()[0], split_host_port(listen_address)[1])
+            return join_host_port(probe.getsockname()[0], split_host_port(listen_address)[1])
     return ""
 
 

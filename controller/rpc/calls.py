@@ -39,7 +39,7 @@ from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
 from federation.errors import FederationError
 from souverix.formats.bundle.errors import InvalidBundle
-from souverix.telemetry.context import current, of_metadata
+from souverix.telemetry.context import current, extract_trace_context
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.principals import is_principal
 from souverix.v1 import audit_pb2
@@ -90,7 +90,7 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         context.time_remaining(),
         issued_by=issued_by,
         groups=groups,
-        traceparent=current() or of_metadata(headers),
+        traceparent=current() or extract_trace_context(headers),
         justification=unquote(reason) if reason else "",
         client=str(client) if client in CLIENTS else "api",
     )

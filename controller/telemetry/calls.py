@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from controller.telemetry import catalogue
-from souverix.telemetry.context import of_metadata
+from souverix.telemetry.context import extract_trace_context
 from souverix.telemetry.port import NO_SPAN, Telemetry
 
 
@@ -38,7 +38,7 @@ class CallTelemetry:
         async def handler(request: Any, context: Any) -> Any:
             span = NO_SPAN
             if spanned:
-                parent = of_metadata(context.invocation_metadata())
+                parent = extract_trace_context(context.invocation_metadata())
                 span = self._telemetry.span(
                     name, kind="SERVER", parent=parent, attributes=attributes
                 )

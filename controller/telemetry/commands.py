@@ -14,7 +14,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
-from souverix.telemetry.port import Attributes, Kind, Telemetry
+from souverix.telemetry.port import Attributes, SpanKind, Telemetry
 
 _TERMINAL_STATE_NAMES = {int(state): state.name for state in TERMINAL_STATES}
 
@@ -60,7 +60,12 @@ class CommandTraces:
         return command.traceparent
 
     def _record(
-        self, name: str, kind: Kind, target: DeliveryTarget, traceparent: str, detail: Attributes
+        self,
+        name: str,
+        kind: SpanKind,
+        target: DeliveryTarget,
+        traceparent: str,
+        detail: Attributes,
     ) -> str:
         """Records a span in the command's trace, if there is one, and returns the context for the next span."""
         parent = parse(traceparent)

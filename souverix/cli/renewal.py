@@ -171,7 +171,7 @@ def _lock_stamp_file(directory: Path, *, wait: bool) -> Iterator[TextIO]:
 
 def _renew(context: Context, credentials: Credentials) -> Credentials:
     """Generates a key, requests a certificate for it and stores both. Raises `ClientError`, `TrustError`."""
-    from souverix.trust.authority import new_request
+    from souverix.trust.authority import new_csr
     from souverix.trust.certificates import parse_der
     from souverix.trust.files import Credentials, write_identity
     from souverix.trust.keys import new_tls_key
@@ -179,7 +179,7 @@ def _renew(context: Context, credentials: Credentials) -> Credentials:
     from souverix.v1 import enrollment_pb2
 
     key = new_tls_key()
-    csr = new_request(key)
+    csr = new_csr(key)
     request = enrollment_pb2.RenewUserCertificateRequest(
         request=csr, signature=sign(credentials.key, b"", csr)
     )

@@ -24,7 +24,7 @@ from souverix.cli.renewal import renew_if_due
 from souverix.client import Context, Refused, audit_reason
 from souverix.client.errors import BadInput
 from souverix.settings.declaration import from_table
-from souverix.telemetry.context import begin, parse
+from souverix.telemetry.context import new_trace, parse
 from souverix.telemetry.port import NO_SPAN, OFF, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import start
@@ -87,7 +87,7 @@ class Session:
                 'use the W3C format 00-TRACE-SPAN-01, or "new" to start a trace',
             )
         endpoint = str(self._settings.get("otlp_endpoint") or "")
-        trace = begin() if traceparent == NEW_TRACE and not endpoint else parent_trace
+        trace = new_trace() if traceparent == NEW_TRACE and not endpoint else parent_trace
         if endpoint:
             trace = self._begin_span(endpoint, parent_trace)
         if trace and not parent_trace:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-from souverix.settings.addresses import Address, host_of, is_loopback, is_private_url
+from souverix.settings.addresses import Address, is_loopback, is_private_url, parse_host
 from souverix.settings.declaration import Rule, at_least, from_table, max_entries
 from souverix.settings.toml_file import read_toml
 
@@ -84,7 +84,7 @@ def load_settings(file: Path) -> ConsoleSettings:
     """Loads and validates a configuration file. Raises `ValueError` with the file name and the invalid setting."""
     try:
         settings = from_table(ConsoleSettings, read_toml(file))
-        if settings.tls is None and not is_loopback(host_of(settings.listen)):
+        if settings.tls is None and not is_loopback(parse_host(settings.listen)):
             raise ValueError(
                 f"listening on the non-loopback address {settings.listen} requires TLS; add [tls], or "
                 "set listen to 127.0.0.1"

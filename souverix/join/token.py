@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRefused
-from souverix.settings.addresses import host_of
+from souverix.settings.addresses import parse_host
 from souverix.settings.options import combined, option
 from souverix.v1 import enrollment_pb2
 
@@ -93,7 +93,7 @@ def find_token(text: str) -> Token | None:
     if (
         details.path[-1:] != [token.domain]
         or not re.fullmatch(r"([A-Za-z0-9][A-Za-z0-9._-]*)?", details.name)
-        or not all(group and all(map(host_of, group)) for group in addresses)
+        or not all(group and all(map(parse_host, group)) for group in addresses)
     ):
         raise corrupt_error
     return token

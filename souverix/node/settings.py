@@ -20,7 +20,7 @@ from souverix.node.updates.declaration import (
     SecretsDirectory,
 )
 from souverix.payloads.link_limits import LinkLimits
-from souverix.settings.addresses import Address, host_of, is_loopback, shared_ports
+from souverix.settings.addresses import Address, find_port_conflicts, is_loopback, parse_host
 from souverix.settings.applications import DEFAULT_COMPONENT
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries
 from souverix.settings.toml_file import read_toml
@@ -246,10 +246,10 @@ def load_settings(file: Path | None, command_line: Mapping[str, Any], *required:
         raise SettingsInvalid(
             "enrollment_listen needs TLS, and the controller's enrollment listeners: add --tls and --enrollment"
         )
-    for problem in shared_ports(listeners_of(settings)):
+    for problem in find_port_conflicts(listeners_of(settings)):
         raise SettingsInvalid(problem)
     for address in (*settings.controllers, *filter(None, [settings.listen])):
-        if settings.tls is None and not is_loopback(host_of(address)):
+        if settings.tls is None and not is_loopback(parse_host(address)):
             raise SettingsInvalid(
                 f"{address} is not on this machine's loopback: without TLS the agent dials and listens on "
                 "127.0.0.0/8, [::1] and localhost only; give it a certificate with --tls DIR"

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, time, timedelta
 from typing import Annotated
 
 from souverix.settings.declaration import Rule, at_least
-from souverix.settings.time_windows import read_windows
+from souverix.settings.time_windows import parse_windows
 
 KIB, MIB = 1024, 1024**2
 
@@ -27,7 +27,7 @@ class LinkLimits:
         str,
         Rule(
             'time windows, such as "01:00-05:00 Europe/Berlin"',
-            read_windows,
+            parse_windows,
         ),
     ] = ""
 
@@ -47,7 +47,7 @@ class LinkBudget:
         self.day = day
         self.used_bytes = used_bytes
         self._limits = limits
-        self._windows = read_windows(limits.window)
+        self._windows = parse_windows(limits.window)
         self._zone = self._windows.zone if self._windows else UTC
         #: When the link would have carried everything so far at the highest rate allowed.
         self._free_s = 0.0

@@ -1,1 +1,1 @@
-"""Private keys in a PKCS#11 token, such as an HSM. They are used like keys from files, but signing can fail."""
+"""Private keys in a PKCS#11 token, such as an HSM. They behave like file-based keys, except that signing can fail."""

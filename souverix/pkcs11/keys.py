@@ -1,7 +1,7 @@
-"""Keys in a PKCS#11 token that sign like the private keys of `cryptography`. Each signature is verified.
+"""PKCS#11 keys that implement the signing interface of `cryptography` private keys. Every signature is verified.
 
-What is stored in place of such a key is its reference: the URI on one line, then the public key as PEM. Reading that
-needs no PKCS#11 token. All else blocks, and raises `KeyUnavailable`.
+On disk, such a key is stored as a reference: its URI on the first line, followed by the PEM public key. Reading a
+reference does not access the token. All other operations block and can raise `KeyUnavailable`.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ _TEST_LABEL = b"souverix test of a key 1\0"
 
 
 class Pkcs11Key(NamedKey):
-    """A key whose public key is known. Each subclass is registered as the private key of its type."""
+    """A PKCS#11 key with a known public key. Each subclass is registered as a `cryptography` private key type."""
 
-    #: The arguments of `sign` after the message, for a test.
+    #: The algorithm arguments that `check` passes to `sign`.
     _test_scheme: tuple[object, ...] = ()
 
     def __init__(self, uri: KeyUri, public_key: Any, ask_pin: AskPin | None) -> None:
@@ -51,23 +51,26 @@ class Pkcs11Key(NamedKey):
         )
 
     def public_key(self) -> Any:
-        """The public key. It needs no PKCS#11 token."""
+        """Returns the public key without accessing the token."""
         return self._public_key
 
     def sign(self, data: bytes, *scheme: Any) -> bytes:
-        """Returns a verified signature: `cryptography` puts any bytes into a certificate. Raises `KeyUnavailable`."""
+        """Signs `data` and verifies the signature. Raises `KeyUnavailable`.
+
+        Verification is needed because `cryptography` would embed an invalid signature in a certificate unchecked.
+        """
         signature = self._signature(data, *scheme)
         try:
             self._public_key.verify(signature, data, *scheme)
         except InvalidSignature:
             raise KeyUnavailable(
-                f"{self.uri.name}: the signature is wrong; the PKCS#11 token has another key under this name, or is "
-                "faulty"
+                f"{self.uri.name}: the PKCS#11 token returned an invalid signature; it has a "
+                "different key under this name, or is faulty"
             ) from None
         return signature
 
     def check(self) -> None:
-        """Makes a signature that means nothing, to learn whether the key can be used."""
+        """Signs random test data to check that the key is usable."""
         self.sign(_TEST_LABEL + os.urandom(16), *self._test_scheme)
 
     def _signature(self, data: bytes, *scheme: Any) -> bytes:
@@ -86,7 +89,7 @@ class _EcdsaKey(Pkcs11Key):
 
 @ed25519.Ed25519PrivateKey.register
 class _Ed25519Key(Pkcs11Key):
-    """Signs the message itself."""
+    """An Ed25519 key, which signs the message directly instead of its hash."""
 
 
 @rsa.RSAPrivateKey.register
@@ -94,8 +97,8 @@ class _RsaKey(Pkcs11Key):
     _test_scheme = (padding.PKCS1v15(), hashes.SHA256())
 
 
-def key_at(uri: KeyUri, public_key: object, ask_pin: AskPin | None = None) -> Pkcs11Key:
-    """Returns the key with a known public key. Does not ask the PKCS#11 token."""
+def key_from_uri(uri: KeyUri, public_key: object, ask_pin: AskPin | None = None) -> Pkcs11Key:
+    """Creates a key object from a URI and a known public key, without accessing the token."""
     if isinstance(public_key, ec.EllipticCurvePublicKey):
         return _EcdsaKey(uri, public_key, ask_pin)
     if isinstance(public_key, rsa.RSAPublicKey):
@@ -103,72 +106,85 @@ def key_at(uri: KeyUri, public_key: object, ask_pin: AskPin | None = None) -> Pk
     return _Ed25519Key(uri, public_key, ask_pin)
 
 
-def stored_key(name: str) -> bytes:
-    """Returns the content of the file that a command is given as a key, or the URI itself. Raises `FilesUnusable`."""
+def read_key_argument(name: str) -> bytes:
+    """Returns the contents of a key file, or the argument itself if it is a PKCS#11 URI. Raises `FilesUnusable`."""
     return os.fsencode(name) if is_uri(name) else read_bounded(Path(name), MAX_KEY_BYTES)
 
 
 def open_key(reference: bytes, ask_pin: AskPin | None = None) -> Pkcs11Key:
-    """Returns the key of a reference. For a URI alone, asks the PKCS#11 token. Also raises `KeyUnreadable`."""
-    uri = _uri_in(reference)
-    public_key = _public_key_in(reference) or _public_key_in(
+    """Opens a key reference. For a bare URI, reads the public key from the token. Also raises `KeyUnreadable`."""
+    uri = _parse_reference_uri(reference)
+    public_key = _parse_public_key(reference) or _parse_public_key(
         process_for(uri).call(uri, "read", b"", ask_pin)
     )
-    return key_at(uri, public_key, ask_pin)
+    return key_from_uri(uri, public_key, ask_pin)
 
 
-def read_authority_key(
+def read_ca_key(
     stored: bytes,
     passphrase: bytes | None = None,
     public_key: object = None,
     ask_pin: AskPin | None = None,
 ) -> TlsKey:
-    """Reads a P-256 key, or its reference. A URI alone needs `public_key`. Never blocks. Raises `KeyUnreadable`."""
+    """Parses a P-256 CA key or a reference to one, without blocking. Raises `KeyUnreadable`.
+
+    Args:
+        stored: A PEM private key, a key reference or a bare PKCS#11 URI.
+        passphrase: The passphrase for an encrypted PEM key.
+        public_key: The public key. Required for a bare URI.
+        ask_pin: Prompts for the PIN if the URI has no pin-source.
+    """
     if not is_uri(stored):
         return read_tls_key(stored, passphrase)
-    return _authority_key(_uri_in(stored), _public_key_in(stored) or public_key, ask_pin)
+    return _make_ca_key(
+        _parse_reference_uri(stored), _parse_public_key(stored) or public_key, ask_pin
+    )
 
 
-def ensure_authority_key(uri: KeyUri, ask_pin: AskPin | None = None) -> TlsKey:
-    """Returns the P-256 key at a URI. It is generated there if there is none. Also raises `KeyUnreadable`."""
+def ensure_ca_key(uri: KeyUri, ask_pin: AskPin | None = None) -> TlsKey:
+    """Returns the P-256 key at a URI, generating it if it does not exist. Also raises `KeyUnreadable`."""
     pem = process_for(uri).call(uri, "generate", b"secp256r1", ask_pin)
-    return _authority_key(uri, _public_key_in(pem), ask_pin)
+    return _make_ca_key(uri, _parse_public_key(pem), ask_pin)
 
 
 def ensure_signing_key(uri: KeyUri, ask_pin: AskPin | None = None) -> SigningKey:
-    """Returns the Ed25519 key at a URI. It is generated there if there is none. Also raises `KeyUnreadable`."""
+    """Returns the Ed25519 key at a URI, generating it if it does not exist. Also raises `KeyUnreadable`."""
     pem = process_for(uri).call(uri, "generate", b"ed25519", ask_pin)
-    return as_signing_key(key_at(uri, _public_key_in(pem), ask_pin))
+    return as_signing_key(key_from_uri(uri, _parse_public_key(pem), ask_pin))
 
 
 def as_signing_key(key: Pkcs11Key) -> SigningKey:
-    """Returns the same key. Raises `KeyUnreadable` unless it is an Ed25519 key."""
+    """Casts a key to `SigningKey`. Raises `KeyUnreadable` unless it is an Ed25519 key."""
     if not isinstance(key.public_key(), ed25519.Ed25519PublicKey):
-        raise KeyUnreadable(f"{key.uri.name} is not an Ed25519 key, as a root key must be")
+        raise KeyUnreadable(
+            f"{key.uri.name} is not an Ed25519 key, which is required for a root key"
+        )
     return cast(SigningKey, key)
 
 
 def import_key(key: Any, uri: KeyUri, ask_pin: AskPin | None = None) -> Pkcs11Key:
-    """Copies a private key to a URI, unless it is there, and tests it there. Never replaces another key."""
+    """Imports a private key into a token and tests it. An existing key at the URI is never overwritten."""
     process_for(uri).call(uri, "import", to_pem(key), ask_pin)
-    imported = key_at(uri, key.public_key(), ask_pin)
+    imported = key_from_uri(uri, key.public_key(), ask_pin)
     imported.check()
     return imported
 
 
-def _authority_key(uri: KeyUri, public_key: object, ask_pin: AskPin | None) -> TlsKey:
+def _make_ca_key(uri: KeyUri, public_key: object, ask_pin: AskPin | None) -> TlsKey:
     if not is_tls_key(public_key):
-        raise KeyUnreadable(f"{uri.name} is not an ECDSA P-256 key, as an authority needs")
-    return cast(TlsKey, key_at(uri, public_key, ask_pin))
+        raise KeyUnreadable(f"{uri.name} is not an ECDSA P-256 key, which is required for a CA")
+    return cast(TlsKey, key_from_uri(uri, public_key, ask_pin))
 
 
-def _uri_in(reference: bytes) -> KeyUri:
+def _parse_reference_uri(reference: bytes) -> KeyUri:
     return KeyUri.parse(reference.partition(b"\n")[0].decode(errors="replace"))
 
 
-def _public_key_in(text: bytes) -> object:
+def _parse_public_key(text: bytes) -> object:
     block = _PUBLIC_KEY.search(text)
     try:
         return block and serialization.load_pem_public_key(block.group())
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise KeyUnreadable("the public key after the PKCS#11 URI cannot be read") from error
+        raise KeyUnreadable(
+            "failed to parse the public key that follows the PKCS#11 URI"
+        ) from error

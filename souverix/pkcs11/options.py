@@ -1,4 +1,4 @@
-"""What the commands share that take the URI of a key."""
+"""Command-line helpers for PKCS#11 key URIs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from souverix.trust.errors import KeyUnreadable
 
 
 def ask_pin(prompt: str) -> bytes:
-    """Asks for a PIN on the terminal."""
+    """Prompts for a PIN on the terminal."""
     pin: str = click.prompt(prompt, hide_input=True, err=True)
     return pin.encode()
 
 
 def new_key_option(flag: str, key: str, *, for_service: bool = False) -> Callable[..., Any]:
-    """Returns an option whose value is a `KeyUri` or None. `key` says in the help which key it names."""
+    """Returns an option whose value is a `KeyUri` or None. `key` describes the key in the help text."""
 
     def parse(_context: object, _option: object, text: str | None) -> KeyUri | None:
         try:
@@ -33,6 +33,7 @@ def new_key_option(flag: str, key: str, *, for_service: bool = False) -> Callabl
 
     return option(
         f"{flag} URI",
-        f"Keep {key} in a PKCS#11 token, at this pkcs11: URI. It is generated if it is not there. Default: a file.",
+        f"Store {key} in a PKCS#11 token at this pkcs11: URI. The key is generated if it does not "
+        "exist. Default: store it in a file.",
         callback=parse,
     )

@@ -1,4 +1,4 @@
-"""The URI that names a key in a PKCS#11 token (RFC 7512). Errors never quote one: it may have a PIN by mistake."""
+"""PKCS#11 key URIs (RFC 7512). Errors never quote the URI, because it could accidentally contain a PIN."""
 
 from __future__ import annotations
 
@@ -12,62 +12,73 @@ SCHEME = "pkcs11:"
 
 EXAMPLE = "pkcs11:token=LABEL;object=LABEL?module-path=/FILE.so&pin-source=file:/FILE"
 
-_OF_TOKEN = ("token", "manufacturer", "model", "serial", "slot-id")
-_IN_PATH = (*_OF_TOKEN, "object", "id", "type")
-_IN_QUERY = ("module-path", "pin-source")
+_TOKEN_ATTRIBUTES = ("token", "manufacturer", "model", "serial", "slot-id")
+_PATH_ATTRIBUTES = (*_TOKEN_ATTRIBUTES, "object", "id", "type")
+_QUERY_ATTRIBUTES = ("module-path", "pin-source")
 
 
 def is_uri(text: str | bytes) -> bool:
-    """Whether a name, or the content of a key's file, begins like such a URI."""
+    """Returns whether an argument or the contents of a key file start with the PKCS#11 URI scheme."""
     start = text[: len(SCHEME)].lower()
     return (start if isinstance(start, str) else start.decode("latin-1")) == SCHEME
 
 
 @dataclass(frozen=True, slots=True)
 class KeyUri:
-    """Where a key is. It holds no secret."""
+    """The location of a key in a PKCS#11 token. Contains no secrets."""
 
-    #: The shared library of the PKCS#11 token.
+    #: The path of the PKCS#11 module's shared library.
     module: str
-    #: The attributes that select the PKCS#11 token, with their values.
+    #: The (name, value) attributes that select the token.
     token: tuple[tuple[str, str], ...]
-    #: The file whose first line is the PIN. Empty: a person is asked.
+    #: The file whose first line is the PIN. If empty, the user is prompted.
     pin_file: str
-    #: The label and the id of the key. One of them may be empty.
+    #: The key's label and ID. At least one is set.
     label: str
     id: bytes
 
     @classmethod
     def parse(cls, text: str) -> KeyUri:
-        """Reads a URI. Raises `KeyUnreadable`, also for attributes that it would have to ignore."""
+        """Parses a URI. Raises `KeyUnreadable` if it is invalid or has unsupported attributes."""
         if not is_uri(text):
-            raise _refused(f"does not begin with {SCHEME}")
+            raise _invalid_uri_error(f"must start with {SCHEME}")
         if "pin-value" in text.lower():
-            raise _refused("has pin-value, which others could read: put the PIN into a file")
+            raise _invalid_uri_error(
+                "must not contain pin-value, which other users could read; use pin-source instead"
+            )
         path, _, query = text[len(SCHEME) :].strip().partition("?")
-        raw = _attributes(path.split(";"), _IN_PATH) | _attributes(query.split("&"), _IN_QUERY)
-        key_id = raw.pop("id", b"")
-        found = {name: value.decode(errors="replace") for name, value in raw.items()}
-        if not all(value.isprintable() for value in found.values()):
-            raise _refused("has a control character")
-        pin_file = re.sub("^file:(//)?", "", found.get("pin-source", ""))
-        if not found.get("module-path", "").startswith("/"):
-            raise _refused("needs module-path, as an absolute path")
-        if "pin-source" in found and not pin_file.startswith("/"):
-            raise _refused("needs an absolute path in pin-source")
-        if not (found.get("object") or key_id) or found.get("type", "private") != "private":
-            raise _refused("must name a private key by object or id")
-        token = tuple((name, found[name]) for name in _OF_TOKEN if name in found)
-        if not token:  # Otherwise the PIN would be tried at whatever is plugged in.
-            raise _refused("must name the PKCS#11 token")
-        return cls(found["module-path"], token, pin_file, found.get("object", ""), key_id)
+        raw_attributes = _parse_attributes(path.split(";"), _PATH_ATTRIBUTES) | _parse_attributes(
+            query.split("&"), _QUERY_ATTRIBUTES
+        )
+        key_id = raw_attributes.pop("id", b"")
+        attributes = {
+            name: value.decode(errors="replace") for name, value in raw_attributes.items()
+        }
+        if not all(value.isprintable() for value in attributes.values()):
+            raise _invalid_uri_error("contains a control character")
+        pin_file = re.sub("^file:(//)?", "", attributes.get("pin-source", ""))
+        if not attributes.get("module-path", "").startswith("/"):
+            raise _invalid_uri_error("requires an absolute path in module-path")
+        if "pin-source" in attributes and not pin_file.startswith("/"):
+            raise _invalid_uri_error("requires an absolute path in pin-source")
+        if (
+            not (attributes.get("object") or key_id)
+            or attributes.get("type", "private") != "private"
+        ):
+            raise _invalid_uri_error("must identify a private key by object or id")
+        token = tuple((name, attributes[name]) for name in _TOKEN_ATTRIBUTES if name in attributes)
+        if not token:  # Otherwise the PIN would be tried on whichever token is plugged in.
+            raise _invalid_uri_error("must identify a token")
+        return cls(attributes["module-path"], token, pin_file, attributes.get("object", ""), key_id)
 
     @classmethod
     def for_service(cls, text: str) -> KeyUri:
-        """Like `parse`, for a program that cannot ask for the PIN. Raises `KeyUnreadable`."""
+        """Like `parse`, but requires pin-source because a service cannot prompt. Raises `KeyUnreadable`."""
         uri = cls.parse(text)
         if not uri.pin_file:
-            raise _refused("needs pin-source, because a controller cannot ask for the PIN")
+            raise _invalid_uri_error(
+                "requires pin-source, because a controller cannot prompt for the PIN"
+            )
         return uri
 
     @property
@@ -85,20 +96,24 @@ class KeyUri:
         return f"{self.name}?module-path={quote(self.module)}{pin}"
 
     def sibling(self, suffix: str) -> KeyUri:
-        """The URI of another key beside this one: its label ends with "@" and `suffix`, in place of an earlier one."""
+        """Returns the URI of a related key in the same token, by adding or replacing an "@suffix" in the label."""
         stem = self.label.rsplit("@", 1)[0] or self.id.hex()
         return replace(self, label=f"{stem}@{suffix}", id=b"")
 
 
-def _attributes(parts: list[str], known: tuple[str, ...]) -> dict[str, bytes]:
-    found = {}
+def _parse_attributes(parts: list[str], supported_names: tuple[str, ...]) -> dict[str, bytes]:
+    attributes = {}
     for part in filter(None, parts):
         name, equals, value = part.partition("=")
-        if not equals or name not in known or name in found:
-            raise _refused(f"repeats an attribute, or has another one than {', '.join(known)}")
-        found[name] = unquote_to_bytes(value.encode(errors="replace"))
-    return found
+        if not equals or name not in supported_names or name in attributes:
+            raise _invalid_uri_error(
+                f"has a duplicate or unsupported attribute (supported: {', '.join(supported_names)})"
+            )
+        attributes[name] = unquote_to_bytes(value.encode(errors="replace"))
+    return attributes
 
 
-def _refused(problem: str) -> KeyUnreadable:
-    return KeyUnreadable(f"the PKCS#11 URI {problem}; write it in quotes, like {EXAMPLE}")
+def _invalid_uri_error(problem: str) -> KeyUnreadable:
+    return KeyUnreadable(
+        f"the PKCS#11 URI {problem}; expected format (quote it in the shell): {EXAMPLE}"
+    )

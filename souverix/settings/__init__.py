@@ -1,1 +1,1 @@
-"""Declares, reads and checks settings and options. All programs use it."""
+"""Declaration, parsing and validation of settings and command-line options, shared by all binaries."""

@@ -1,4 +1,4 @@
-"""Addresses HOST:PORT and URLs, and which of them are on this machine."""
+"""Parses and validates HOST:PORT addresses and URLs."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ _ADDRESS = re.compile(r"(\S+):(\d{1,5})", re.ASCII)
 _DNS_NAME = re.compile(r"(?=.{1,253}\Z)[\w-]+(\.[\w-]+)*\.?", re.ASCII)
 _WILDCARDS = ("0.0.0.0", "[::]")  # noqa: S104 compared, not bound
 
-#: What a program says about an address on which it cannot listen. gRPC does not tell the cause.
-NOT_BOUND = "cannot be bound: the port is in use, or this host does not have the address (yet)"
+#: The error text for a failed bind. It lists the likely causes because gRPC does not report the actual one.
+NOT_BOUND = "cannot be bound: the port is in use, or the address is not (yet) assigned to this host"
 
 
-def host_of(address: str) -> str:
-    """Returns the host in HOST:PORT, or "" if the text is not such an address."""
+def parse_host(address: str) -> str:
+    """Returns the host in HOST:PORT, or an empty string if the address is invalid."""
     parts = _ADDRESS.fullmatch(address)
     return parts[1] if parts and 0 < int(parts[2]) < 65536 else ""
 
 
 def is_ip_address(host: str) -> bool:
-    """Tells whether a text is an IP address, without brackets."""
+    """Returns whether a string is an IP address without brackets."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -35,29 +35,32 @@ def is_ip_address(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """Tells whether a host, without brackets, stands for all addresses of this machine."""
-    return address_of(host, 0).removesuffix(":0") in _WILDCARDS
+    """Returns whether a host, without brackets, is a wildcard address (0.0.0.0 or ::)."""
+    return join_host_port(host, 0).removesuffix(":0") in _WILDCARDS
 
 
 def is_host(text: str) -> bool:
-    """Tells whether a text is a DNS name or an IP address that others can dial."""
+    """Returns whether a string is a DNS name or a non-wildcard IP address."""
     return bool(_DNS_NAME.fullmatch(text) or is_ip_address(text)) and not is_wildcard(text)
 
 
-def address_of(host: str, port: int | str) -> str:
+def join_host_port(host: str, port: int | str) -> str:
     """Returns HOST:PORT, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def advertised(address: str, host: str) -> str:
-    """Returns where others reach a listener, if they know its machine as `host`. Empty: unknown, or no listener."""
+def advertised_address(address: str, host: str) -> str:
+    """Returns the address that clients should use for a listener, given the machine's advertised `host`.
+
+    Returns an empty string if `address` is empty, or is a wildcard and `host` is not set.
+    """
     if address and host:
-        return address_of(host, address.rpartition(":")[2])
-    return "" if host_of(address) in _WILDCARDS else address
+        return join_host_port(host, address.rpartition(":")[2])
+    return "" if parse_host(address) in _WILDCARDS else address
 
 
 def is_loopback(host: str) -> bool:
-    """Tells whether a host is this machine's loopback interface."""
+    """Returns whether a host is localhost or a loopback address."""
     if host == "localhost":
         return True
     try:
@@ -66,17 +69,25 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def shared_ports(listeners: Mapping[str, str]) -> Iterator[str]:
-    """Yields a message for each two listeners that need the same port. `listeners` has addresses by their settings."""
-    for (first, one), (second, other) in combinations(listeners.items(), 2):
-        hosts = {host_of(each).replace("localhost", "127.0.0.1") for each in (one, other)}
-        is_same_port = "" not in hosts and one.rpartition(":")[2] == other.rpartition(":")[2]
+def find_port_conflicts(listeners: Mapping[str, str]) -> Iterator[str]:
+    """Yields an error message for each pair of conflicting listeners. `listeners` maps setting names to addresses."""
+    for (first_name, first_address), (second_name, second_address) in combinations(
+        listeners.items(), 2
+    ):
+        hosts = {
+            parse_host(address).replace("localhost", "127.0.0.1")
+            for address in (first_address, second_address)
+        }
+        is_same_port = (
+            "" not in hosts
+            and first_address.rpartition(":")[2] == second_address.rpartition(":")[2]
+        )
         if is_same_port and (len(hosts) == 1 or hosts & {"0.0.0.0", "[::]"}):  # noqa: S104 only compared
-            yield f"{second} {other} has the same port as {first} {one}: give each listener its own"
+            yield f"{second_name} {second_address} has the same port as {first_name} {first_address}; use a different port for each listener"
 
 
 def is_safe_url(text: str) -> bool:
-    """Tells whether data can be sent to a URL: by TLS, or on this machine."""
+    """Returns whether a URL has a valid port and uses either HTTPS or loopback HTTP."""
     try:
         url = urlsplit(text)
         host, _ = url.hostname or "", url.port
@@ -85,24 +96,24 @@ def is_safe_url(text: str) -> bool:
     return bool(host) and (url.scheme == "https" or (url.scheme == "http" and is_loopback(host)))
 
 
-#: The type of a setting that is a host.
+#: The type of a host setting.
 Host = Annotated[str, Rule("a DNS name or an IP address, without a port", is_host)]
 
-#: The type of a setting that is an address.
-Address = Annotated[str, Rule("HOST:PORT, such as 127.0.0.1:7400", host_of)]
+#: The type of a HOST:PORT setting.
+Address = Annotated[str, Rule("HOST:PORT, such as 127.0.0.1:7400", parse_host)]
 
-#: The type of a setting that is an address on this machine only.
+#: The type of a HOST:PORT setting that must be a loopback address.
 LoopbackAddress = Annotated[
     str,
     Rule(
-        "a loopback address, such as 127.0.0.1:7401, because it has no TLS",
-        lambda address: is_loopback(host_of(address)),
+        "a loopback address, such as 127.0.0.1:7401, because the listener does not use TLS",
+        lambda address: is_loopback(parse_host(address)),
     ),
 ]
 
 
 def is_private_url(url: str) -> bool:
-    """Tells whether nobody on the way can read what is sent to the URL."""
+    """Returns whether a URL is safe from eavesdropping, because it uses either HTTPS or loopback HTTP."""
     try:
         parts = urlsplit(url)
     except ValueError:

@@ -8,36 +8,38 @@ from typing import Annotated, Final
 from souverix.settings.declaration import AS_WRITTEN, Rule, max_entries
 
 DEFAULT_COMPONENT: Final = "app"
-"""Name of the component whose version an agent's settings give without naming it."""
+"""The component name for a version that the agent configuration specifies without a name."""
 
 UPDATERS: Final = ("files", "systemd", "compose", "helm")
-"""The updaters that can add a component. Their releases are archives, and so have a manifest."""
+"""The updaters that can install a new component. Their releases are archives that contain a manifest."""
 
 REMOVED: Final = "removed"
-"""In place of an updater: the component is not installed. Its data may be there."""
+"""A special updater value: the component is uninstalled, but its data may remain."""
 
 PURGED: Final = "purged"
-"""In place of an updater: neither the component nor its data is there."""
+"""A special updater value: the component is uninstalled and its data is deleted."""
 
 REMOVALS: Final = (REMOVED, PURGED)
 
 MAX_APPLICATIONS: Final = 16
-"""Most applications of a node, also removed ones whose data it keeps. Each is inspected, and is in every report."""
+"""Maximum applications per node, including removed ones with retained data. Every report includes all of them."""
 
 _Variable = Annotated[
     str,
     Rule(
-        "the name of an environment variable that does not begin with SOUVERIX_",
+        "an environment variable name that does not start with SOUVERIX_",
         re.compile(r"(?!SOUVERIX_)[A-Za-z_][A-Za-z0-9_]*").fullmatch,
     ),
 ]
 
-_Value = Annotated[str, AS_WRITTEN, Rule("text without NUL", lambda value: "\0" not in value)]
+_Value = Annotated[
+    str, AS_WRITTEN, Rule("a string without NUL characters", lambda value: "\0" not in value)
+]
 
-#: The variables for an updater.
+#: Environment variables for an updater.
 Environment = Annotated[dict[_Variable, _Value], max_entries(64)]
 
 
-def is_as_declared(declared: str, actual: str) -> bool:
-    """Whether a component is added or removed as declared. Empty: nothing is declared, or nothing is known."""
+def is_updater_satisfied(declared: str, actual: str) -> bool:
+    """Returns whether a component's actual updater satisfies the declared one. An empty `declared` matches anything."""
     return declared in ("", actual) or (declared, actual) == (REMOVED, PURGED)

@@ -1,6 +1,6 @@
-"""Commands whose modules are loaded when the commands are used, and with them the libraries that they need.
+"""Click commands whose modules are imported only when the command runs.
 
-So a program's help, its completion and its small commands do not wait for libraries of other commands.
+This keeps help, shell completion and small commands from loading the dependencies of other commands.
 """
 
 from __future__ import annotations
@@ -11,32 +11,31 @@ import click
 
 
 class DeferredCommand(click.Command):
-    """Stands for a command in the list of a group. The command itself is loaded when it is used."""
+    """A placeholder in a group's command list. The real command is imported on first use."""
 
     def __init__(
         self, name: str, import_path: str, help: str | None = None, *, short_help: str | None = None
     ) -> None:
-        """`import_path` is where the command is defined, as MODULE:NAME.
+        """`import_path` locates the real command, as MODULE:NAME.
 
-        `short_help` is that of the command. If it has none, `help` is the first sentence of its help, which click
-        shortens in lists.
+        `short_help` must match the real command's. If that has none, set `help` to the first sentence of its help text.
         """
         super().__init__(name, help=help, short_help=short_help)
         self._import_path = import_path
 
     def load(self) -> click.Command:
-        """Returns the command."""
+        """Imports and returns the real command."""
         module, _, name = self._import_path.partition(":")
         command: click.Command = getattr(import_module(module), name)
         return command
 
 
 class DeferringGroup(click.Group):
-    """A group that can have deferred commands."""
+    """A group that supports deferred commands."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Returns the command that the arguments name, and the arguments after its name."""
+        """Resolves the subcommand in `args`, importing it if it is deferred."""
         name, command, rest = super().resolve_command(ctx, args)
         return name, command.load() if isinstance(command, DeferredCommand) else command, rest

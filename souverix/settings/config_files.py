@@ -10,17 +10,17 @@ from souverix.settings.declaration import Rule
 MANIFEST_FILE: Final = "souverix.toml"
 
 FILES_KEY: Final = "souverix/files"
-"""The field of a configuration that holds templates, by the paths of their files."""
+"""The configuration field that maps file paths to templates."""
 
 MAX_FILES: Final = 64
-"""Most files of a component. Each inspection reads them, and a report can name all."""
+"""Maximum files per component. Every inspection reads all of them, and a report may list them all."""
 
 ALL_LABELS: Final = "*"
-"""Among the names of labels: a template loops over the labels, or computes a name."""
+"""A wildcard label name, used if a template iterates over the labels or computes a label name."""
 
-Command = Annotated[str, Rule("text without NUL", lambda text: "\0" not in text)]
+Command = Annotated[str, Rule("a string without NUL characters", lambda text: "\0" not in text)]
 
 
-def labels_among(names: Collection[str], labels: Mapping[str, str] | None) -> dict[str, str]:
-    """Returns the labels that have these names."""
+def select_labels(names: Collection[str], labels: Mapping[str, str] | None) -> dict[str, str]:
+    """Returns the labels whose names are in `names`, or all labels if it contains `ALL_LABELS`."""
     return {k: value for k, value in (labels or {}).items() if k in names or ALL_LABELS in names}

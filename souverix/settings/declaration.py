@@ -1,7 +1,7 @@
-"""Builds settings from tables, such as those of a TOML file.
+"""Builds validated settings dataclasses from tables, such as those in a TOML file.
 
-A dataclass declares each setting once: its type and rules, its default, and its description as a comment. A number
-without a rule must be finite and not negative.
+Each dataclass field declares a setting's type, rules and default, and its comment is the setting's documentation.
+Numbers without an explicit rule must be finite and non-negative.
 """
 
 from __future__ import annotations
@@ -19,53 +19,53 @@ T = TypeVar("T")
 
 
 class Rule(NamedTuple):
-    """A condition for the value of a setting, for use in `Annotated`."""
+    """A validation rule for a setting, for use in `Annotated`."""
 
-    #: What the value must be: the end of a sentence.
+    #: A description of valid values, which follows "must be" in error messages.
     expected: str
-    #: Returns something true for a valid value. It is called with values of the setting's type only.
+    #: Returns a truthy result for a valid value. Called only with values of the setting's type.
     accepts: Callable[[Any], object]
-    #: True: text that it accepts is no secret, and is shown in support bundles.
+    #: Whether accepted strings are known not to be secret, so that support bundles can include them.
     is_public: bool = False
 
 
 def at_least(minimum: float, maximum: float = math.inf) -> Rule:
-    """Returns the rule for a finite number between two bounds."""
+    """Returns a rule for a finite number in an inclusive range."""
     expected = f"at least {minimum:g}" + (f" and at most {maximum:g}" if maximum < math.inf else "")
     return Rule(expected, lambda number: minimum <= number <= maximum and number < math.inf)
 
 
 def above_zero(maximum: float) -> Rule:
-    """Returns the rule for a number that is not 0 and at most `maximum`."""
-    return Rule(f"above 0 and at most {maximum:g}", lambda number: 0 < number <= maximum)
+    """Returns a rule for a positive number up to `maximum`."""
+    return Rule(f"greater than 0 and at most {maximum:g}", lambda number: 0 < number <= maximum)
 
 
 def one_of(*choices: str) -> Rule:
-    """Returns the rule for one of several words."""
+    """Returns a rule that accepts only the given strings."""
     return Rule(f"one of {', '.join(choices)}", choices.__contains__, is_public=True)
 
 
 def max_entries(maximum: int) -> Rule:
-    """Returns the rule for a list or a table."""
+    """Returns a rule that limits the size of a list or table."""
     return Rule(f"at most {maximum} entries", lambda entries: len(entries) <= maximum)
 
 
-#: For text that can also be written as a whole number, true or false.
-AS_WRITTEN = Rule("text, a whole number, true or false", lambda text: True)
+#: Marks a string setting that also accepts integers and booleans, which are converted to strings.
+AS_WRITTEN = Rule("a string, an integer, true or false", lambda text: True)
 
-#: Types of settings, in words. Any other type is a dataclass.
+#: Display names for setting types. Tables and enums are described separately.
 TYPE_NAMES: Mapping[type, str] = {
     str: "text",
     Path: "a path",
     bool: "true or false",
-    int: "a whole number",
+    int: "an integer",
     float: "a number",
     tuple: "a list",
 }
 
 
 def split_annotation(hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Rule, ...]]:
-    """Returns the type in a setting's annotation, the types of its items, and its rules."""
+    """Splits a setting's annotation into its type, item types and rules."""
     if NoneType in get_args(hint):
         hint = get_args(hint)[0]
     hint, *rules = get_args(hint) if get_origin(hint) is Annotated else (hint,)
@@ -75,38 +75,42 @@ def split_annotation(hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Rule, ...]]
 
 
 def from_table(kind: type[T], table: Mapping[str, object], prefix: str = "") -> T:
-    """Returns the settings of a table as an instance of the dataclass `kind`.
+    """Validates a table and converts it to an instance of the dataclass `kind`.
 
-    `prefix` comes before the names of settings in errors. Raises `ValueError`, which names the setting.
+    Raises `ValueError` with the name of the invalid setting, preceded by `prefix`.
     """
     hints = get_type_hints(kind, include_extras=True)
-    declared = {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
+    fields_by_name = {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
     for name in table:
-        if name not in declared:
-            raise ValueError(f"{prefix}{name} is not a setting; known are {', '.join(declared)}")
-    for name, field in declared.items():
+        if name not in fields_by_name:
+            raise ValueError(
+                f"unknown setting {prefix}{name}; valid settings: {', '.join(fields_by_name)}"
+            )
+    for name, field in fields_by_name.items():
         if name not in table and field.default is MISSING and field.default_factory is MISSING:
             raise ValueError(f"{prefix}{name} is required")
     return kind(
         **{
-            name: _checked(hints[name], value, prefix + name, declared[name].default)
+            name: _validate_value(hints[name], value, prefix + name, fields_by_name[name].default)
             for name, value in table.items()
         }
     )
 
 
-def _checked(hint: Any, value: Any, prefix: str, default: object = MISSING) -> Any:
-    """Returns the value in the declared type. The default is always accepted: "" can mean that there is none."""
+def _validate_value(hint: Any, value: Any, prefix: str, default: object = MISSING) -> Any:
+    """Validates a value and converts it to the declared type. The default is always valid, so "" can mean unset."""
     if value == default and type(value) is type(default):
         return value
     kind, items, rules = split_annotation(hint)
     if is_dataclass(kind) and isinstance(value, dict):
         value = from_table(kind, value, f"{prefix}.")  # type: ignore[arg-type]
     elif kind is tuple and isinstance(value, list | tuple):
-        value = tuple(_checked(items[0], item, f"{prefix}[{i}]") for i, item in enumerate(value))
+        value = tuple(
+            _validate_value(items[0], item, f"{prefix}[{i}]") for i, item in enumerate(value)
+        )
     elif kind is dict and isinstance(value, dict):
         value = {
-            _checked(items[0], name, f"a name in {prefix}"): _checked(
+            _validate_value(items[0], name, f"a key in {prefix}"): _validate_value(
                 items[1], item, f"{prefix}.{name}"
             )
             for name, item in value.items()
@@ -119,9 +123,9 @@ def _checked(hint: Any, value: Any, prefix: str, default: object = MISSING) -> A
         value = json.dumps(value)
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
         expected = one_of(*kind).expected if issubclass(kind, StrEnum) else "a table"
-        broken = [TYPE_NAMES.get(kind, expected)]
+        violations = [TYPE_NAMES.get(kind, expected)]
     else:
-        broken = [rule.expected for rule in rules if not rule.accepts(value)]
-    if broken:
-        raise ValueError(f"{prefix} is {value!r:.80}, but must be {broken[0]}")
+        violations = [rule.expected for rule in rules if not rule.accepts(value)]
+    if violations:
+        raise ValueError(f"{prefix} is {value!r:.80}, but must be {violations[0]}")
     return value

@@ -1,4 +1,4 @@
-"""Compares the directories that settings name."""
+"""Checks configured directories for overlap."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 
-def overlaps(one: Path | str, other: Path | str) -> bool:
-    """Whether one of two paths is the other, or lies in it, once links are followed."""
-    both = os.path.realpath(one), os.path.realpath(other)
-    return os.path.commonpath(both) in both
+def overlaps(first: Path | str, second: Path | str) -> bool:
+    """Returns whether two paths are equal or one contains the other, after resolving symlinks."""
+    real_paths = os.path.realpath(first), os.path.realpath(second)
+    return os.path.commonpath(real_paths) in real_paths

@@ -1,4 +1,4 @@
-"""Declares the options of command lines as their help shows them."""
+"""Declares click options using the same syntax as their help output."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ Decorator = Callable[[Any], Any]
 def option(usage: str, help: str, field: str = "", **attributes: Any) -> Decorator:
     """Returns a click option, such as `option("--domain DOMAIN", "Only this domain.")`.
 
-    Without a value and a type it is a flag. `field` is the name of the argument, if it is not that of the option. The
-    other attributes are those of `click.option`; a default is shown in the help.
+    An option without a metavar or type is a flag. `field` overrides the Python parameter name. Other attributes are
+    passed to `click.option`, and any default is shown in the help.
     """
     words = usage.split()
     names = [word for word in words if word.startswith("-")]
@@ -27,7 +27,7 @@ def option(usage: str, help: str, field: str = "", **attributes: Any) -> Decorat
 
 
 def combined(*decorators: Decorator) -> Decorator:
-    """Returns one decorator for several options and arguments, in the order of the help."""
+    """Combines option and argument decorators into one, preserving their order in the help."""
 
     def decorate(command: Any) -> Any:
         for add in reversed(decorators):

@@ -8,10 +8,10 @@ from typing import Any
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Returns the table in a TOML file. Raises `ValueError`, which does not name the file."""
+    """Parses a TOML file. Raises `ValueError` with a message that the caller must prefix with the file name."""
     try:
         return tomllib.loads(path.read_text("utf-8"))
     except OSError as error:
         raise ValueError(f"cannot be read: {error.strerror}") from error
-    except ValueError as error:  # also for bytes that are not UTF-8
-        raise ValueError(f"is not TOML: {error}") from error
+    except ValueError as error:  # Includes invalid UTF-8.
+        raise ValueError(f"is not valid TOML: {error}") from error

@@ -1,4 +1,4 @@
-"""The form of all state machines: a table of transitions by state and trigger. The reference is drawn from them."""
+"""Types for defining state machines as transition tables. The reference documentation is generated from the tables."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ T = TypeVar("T", bound=Enum)
 
 
 class Transition(NamedTuple, Generic[S]):
-    """Where a trigger leads from one state."""
+    """The result of a trigger in a given state."""
 
     to: S
-    #: Why it leads there, for people.
+    #: A human-readable explanation of the transition.
     description: str
-    #: A constant that the log records with the transition. Empty: none.
+    #: An optional reason code that is recorded in the event log.
     reason: str = ""
 
 

@@ -1,5 +1,4 @@
-"""Telemetry for all programs of the project: trace contexts, spans, metrics, and their export to OpenTelemetry.
+"""Trace contexts, spans and metrics for all binaries, and their export through OpenTelemetry.
 
-It imports no other package of the project. While telemetry is off, no OpenTelemetry package is imported, and none needs
-to be installed.
+The OpenTelemetry packages are optional, and are imported only if telemetry is enabled.
 """

@@ -1,8 +1,8 @@
-"""Keeps exported telemetry until its receiver has taken it, also through a restart.
+"""Buffers telemetry until the receiver accepts it, including across restarts.
 
-Each request is a compressed file with a rising number as its name. Files are not synced: most are deleted before they
-reach the disk, and a power failure loses only the last seconds. What the disk does not take waits in memory, because a
-full disk is when metrics are needed most.
+Each request is stored as a compressed, sequentially numbered file. Files are not fsynced, because most are deleted
+before they reach the disk and a power failure loses only the last few seconds. Requests that cannot be written are
+buffered in memory, because metrics matter most when the disk is full.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from typing import NamedTuple
 
 _log = logging.getLogger(__name__)
 
-#: Compressed requests that wait in memory: some ten thousand spans.
+#: The memory limit for compressed requests, which is enough for roughly ten thousand spans.
 MAX_MEMORY_BYTES = 1024 * 1024
 
-#: A file takes whole blocks of the disk.
+#: File sizes are rounded up to this block size when computing disk usage.
 BLOCK_BYTES = 4096
 
-#: Pauses after a failed export. They double. gRPC pauses too, so a receiver that is back is found within a minute.
+#: Exponential backoff after a failed export. Combined with gRPC's own backoff, recovery takes at most a minute.
 INITIAL_PAUSE_S = 0.5
 MAX_PAUSE_S = 30.0
 
 
 class ReceiverUnavailable(Exception):
-    """The request may succeed later."""
+    """The export failed temporarily and should be retried."""
 
 
 class RequestRejected(Exception):
-    """The receiver will never take this request."""
+    """The receiver permanently rejected the request."""
 
 
 class _Request(NamedTuple):
@@ -43,10 +43,13 @@ class _Request(NamedTuple):
 
 
 class Buffer:
-    """The requests of one signal, sent in order by a thread. If they exceed a bound, the oldest are dropped.
+    """Queues one signal's export requests and sends them in order on a thread. When full, drops the oldest.
 
-    `send` delivers a request; it raises `ReceiverUnavailable` or `RequestRejected`. Files in `directory` take at most
-    `max_bytes`. Without a directory, requests wait in memory.
+    Args:
+        signal: The signal name for logs, such as "spans".
+        send: Delivers one request. Raises `ReceiverUnavailable` or `RequestRejected`.
+        directory: Where to store requests, or None to buffer only in memory.
+        max_bytes: The maximum disk usage of `directory`.
     """
 
     def __init__(
@@ -56,7 +59,7 @@ class Buffer:
         self._send = send
         self._directory = directory
         self._max_bytes = {True: max_bytes, False: MAX_MEMORY_BYTES}
-        #: By whether they are on disk.
+        #: Keyed by location: True for disk, False for memory.
         self._held_bytes = {True: 0, False: 0}
         self._waiting: deque[_Request] = deque()
         self._last_number = 0
@@ -67,48 +70,50 @@ class Buffer:
         for path in sorted(directory.glob("[0-9]" * 12)) if directory else ():
             with contextlib.suppress(OSError):
                 self._last_number = int(path.name)
-                self._append(_Request(path, _on_disk(path.stat().st_size)))
+                self._append(_Request(path, _disk_usage_bytes(path.stat().st_size)))
         threading.Thread(target=self._run, name=f"telemetry-{signal}", daemon=True).start()
 
     def put(self, request: bytes) -> None:
         """Adds a serialised request."""
-        packed = zlib.compress(request)
+        compressed = zlib.compress(request)
         with self._changed:
-            self._append(self._store(packed) or _Request(packed, len(packed)))
+            self._append(self._store(compressed) or _Request(compressed, len(compressed)))
             self._changed.notify_all()
 
     def close(self, timeout_s: float) -> None:
-        """Sends what waits, for at most `timeout_s` and until an export fails. Files stay for the next start."""
+        """Flushes the queue until `timeout_s` elapses or an export fails. Unsent files remain for the next start."""
         with self._changed:
             self._changed.wait_for(lambda: self._is_failing or not self._waiting, timeout_s)
             self._is_closed = True
             self._changed.notify_all()
 
-    def _store(self, packed: bytes) -> _Request | None:
-        if self._directory is None or _on_disk(len(packed)) > self._max_bytes[True]:
+    def _store(self, compressed: bytes) -> _Request | None:
+        if self._directory is None or _disk_usage_bytes(len(compressed)) > self._max_bytes[True]:
             return None
         self._last_number += 1
         path = self._directory / f"{self._last_number:012}"
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            path.write_bytes(packed)
+            path.write_bytes(compressed)
         except OSError:
             _delete(path)
             return None
-        return _Request(path, _on_disk(len(packed)))
+        return _Request(path, _disk_usage_bytes(len(compressed)))
 
     def _append(self, request: _Request) -> None:
-        place = isinstance(request.content, Path)
+        is_on_disk = isinstance(request.content, Path)
         self._waiting.append(request)
-        self._held_bytes[place] += request.size_bytes
-        while self._held_bytes[place] > self._max_bytes[place]:
+        self._held_bytes[is_on_disk] += request.size_bytes
+        while self._held_bytes[is_on_disk] > self._max_bytes[is_on_disk]:
             if not self._dropped:
                 _log.warning(
                     "telemetry buffer is full; dropping the oldest data",
                     extra={"signal": self._signal},
                 )
             self._dropped += 1
-            self._remove(next(r for r in self._waiting if isinstance(r.content, Path) == place))
+            self._remove(
+                next(r for r in self._waiting if isinstance(r.content, Path) == is_on_disk)
+            )
 
     def _remove(self, request: _Request) -> None:
         self._waiting.remove(request)
@@ -133,13 +138,17 @@ class Buffer:
             pause_s = min(2 * pause_s, MAX_PAUSE_S) if failure else INITIAL_PAUSE_S
 
     def _next(self) -> _Request | None:
-        """Waits for a request. None: the buffer is closed."""
+        """Waits for the next request. Returns None once the buffer is closed."""
         with self._changed:
             self._changed.wait_for(lambda: self._waiting or self._is_closed)
             return None if self._is_closed else self._waiting[0]
 
     def _export(self, request: _Request) -> str | None:
-        """Returns why the request must be sent again; empty if the receiver has answered, None if it is unreadable."""
+        """Sends one request.
+
+        Returns an error message if it must be retried, an empty string if the receiver accepted or rejected it, and
+        None if the buffered data is unreadable.
+        """
         content = request.content
         try:
             self._send(
@@ -156,7 +165,7 @@ class Buffer:
         return ""
 
     def _note(self, failure: str) -> None:
-        """Logs the beginning and the end of an outage."""
+        """Logs when the receiver becomes unavailable and when it recovers."""
         if failure and not self._is_failing:
             _log.warning(
                 "telemetry receiver unavailable; buffering",
@@ -171,7 +180,7 @@ class Buffer:
         self._is_failing = bool(failure)
 
 
-def _on_disk(size_bytes: int) -> int:
+def _disk_usage_bytes(size_bytes: int) -> int:
     return -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
 
 

@@ -1,7 +1,7 @@
-"""W3C trace contexts, and the trace context of the running task.
+"""W3C trace contexts, and the current task's trace context.
 
-A context is the text of a `traceparent` header, because calls, events and commands carry it in this form. It is empty
-if there is no trace.
+A context is represented as a `traceparent` header value, which is how RPCs, events and commands carry it. An empty
+string means that there is no trace.
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ _HEADER = re.compile(
     r"([0-9a-f]{2})(-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?"
 )
 
-#: The current span of the running task. The spans set it.
+#: The current task's trace context. Set when a `Span` is entered.
 CURRENT: ContextVar[str] = ContextVar("souverix_trace", default="")
 
 
 def parse(text: str) -> str:
-    """Returns the context in a header, without additions of later versions. Empty if the header is invalid."""
-    found = _HEADER.fullmatch(text)
-    if found is None or found[1] == "ff" or (found[1] == "00" and found[3]):
+    """Normalizes a traceparent header to version 00. Returns an empty string if the header is invalid."""
+    match = _HEADER.fullmatch(text)
+    if match is None or match[1] == "ff" or (match[1] == "00" and match[3]):
         return ""
-    return f"00{found[2]}"
+    return f"00{match[2]}"
 
 
-def begin() -> str:
-    """Starts a new trace that is recorded."""
+def new_trace() -> str:
+    """Returns the context for a new sampled trace."""
     return f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"
 
 
-def of_metadata(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
-    """The trace context in a call's metadata."""
+def extract_trace_context(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
+    """Extracts the trace context from RPC metadata."""
     return parse(str(dict(metadata or ()).get(TRACEPARENT, "")))
 
 
 def current() -> str:
-    """The current span of the running task."""
+    """Returns the current task's trace context."""
     return CURRENT.get()
 
 
 def log_fields() -> dict[str, str]:
-    """The ids of the current trace and span, for a log line. Empty outside of spans."""
+    """Returns the current trace and span IDs as log fields, or an empty dict outside a span."""
     context = CURRENT.get()
     return {"trace_id": context[3:35], "span_id": context[36:52]} if context else {}

@@ -1,6 +1,6 @@
-"""Exports spans and metrics with OpenTelemetry: by OTLP, or to Prometheus.
+"""Exports spans and metrics with OpenTelemetry, over OTLP or to Prometheus.
 
-Only this module and `otlp` import OpenTelemetry. They are imported only if telemetry is on.
+Only this module and `otlp` import OpenTelemetry, and both are loaded only if telemetry is enabled.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from souverix.telemetry.context import CURRENT
 from souverix.telemetry.port import (
     Attributes,
     Instrument,
-    Kind,
     Metric,
     Reading,
     Span,
+    SpanKind,
     Telemetry,
     TelemetryUnavailable,
 )
@@ -36,13 +36,13 @@ from souverix.version import VERSION
 
 SCOPE = "souverix"
 
-#: Most spans that wait for the buffer. Further ones are dropped, because telemetry must never delay the program.
+#: The span queue size. Additional spans are dropped, because telemetry must never block the process.
 MAX_WAITING_SPANS = 8192
 
-#: Time between two exports of spans, so that an operator finds a trace within seconds.
+#: The span export interval. Kept short so that traces appear within seconds.
 SPAN_DELAY_MS = 1_000
 
-#: Time limit for each part to stop when the process ends.
+#: The shutdown timeout for each telemetry component.
 STOP_TIMEOUT_S = 5.0
 
 
@@ -52,11 +52,14 @@ def start(
     resource: Mapping[str, str],
     directory: Path | None,
 ) -> Telemetry:
-    """See `started.start`; here telemetry is on. Raises `TelemetryUnavailable`, and `ImportError` for a package."""
+    """Starts the exporters enabled in `settings`. The arguments are the same as for `start_telemetry`.
+
+    Raises `TelemetryUnavailable`, and `ImportError` if an optional package is missing.
+    """
     process = Resource.create(
         {
             **resource,
-            **dict(each.split("=", 1) for each in settings.resource_attributes),
+            **dict(pair.split("=", 1) for pair in settings.resource_attributes),
             "service.name": settings.service_name or service_name,
             "service.version": VERSION,
         }
@@ -69,16 +72,22 @@ def start(
         if settings.endpoint:
             from souverix.telemetry import otlp
 
-            spans, values = otlp.new_exporters(settings, directory and directory / "telemetry")
-            readers.append(PeriodicExportingMetricReader(values, settings.interval_s * 1000))
+            span_exporter, metric_exporter = otlp.new_exporters(
+                settings, directory and directory / "telemetry"
+            )
+            readers.append(
+                PeriodicExportingMetricReader(metric_exporter, settings.interval_s * 1000)
+            )
             sampler = ParentBased(TraceIdRatioBased(settings.sampling_ratio))
             traces = TracerProvider(sampler, process, shutdown_on_exit=False)
-            traces.add_span_processor(BatchSpanProcessor(spans, MAX_WAITING_SPANS, SPAN_DELAY_MS))
+            traces.add_span_processor(
+                BatchSpanProcessor(span_exporter, MAX_WAITING_SPANS, SPAN_DELAY_MS)
+            )
             cleanup.callback(traces.shutdown)
             tracer = traces.get_tracer(SCOPE)
         meters = MeterProvider(readers, process, shutdown_on_exit=False)
         cleanup.callback(meters.shutdown, STOP_TIMEOUT_S * 1000)
-        return _Exported(meters.get_meter(SCOPE), tracer, cleanup.pop_all().close)
+        return _ExportingTelemetry(meters.get_meter(SCOPE), tracer, cleanup.pop_all().close)
 
 
 def _serve_prometheus(settings: TelemetrySettings, cleanup: ExitStack) -> MetricReader:
@@ -93,7 +102,7 @@ def _serve_prometheus(settings: TelemetrySettings, cleanup: ExitStack) -> Metric
         server = ScrapeServer(address, settings.prometheus_allowed_networks)
     except OSError as error:
         raise TelemetryUnavailable(
-            f"prometheus_address {address} cannot be bound ({error.strerror}); is it in use?"
+            f"failed to listen on prometheus_address {address}: {error.strerror}"
         ) from error
     server.set_app(prometheus_client.make_wsgi_app(registry))
     thread = threading.Thread(target=server.serve_forever, name="prometheus", daemon=True)
@@ -106,8 +115,10 @@ def _serve_prometheus(settings: TelemetrySettings, cleanup: ExitStack) -> Metric
 
 class _RecordedSpan(Span):
     def __init__(self, span: trace.Span) -> None:
-        at = span.get_span_context()
-        super().__init__(f"00-{at.trace_id:032x}-{at.span_id:016x}-{at.trace_flags:02x}")
+        context = span.get_span_context()
+        super().__init__(
+            f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
+        )
         self._span = span
         self._failed = False
 
@@ -129,7 +140,7 @@ class _RecordedSpan(Span):
         self._span.end()
 
 
-class _Exported(Telemetry):
+class _ExportingTelemetry(Telemetry):
     is_on = True
 
     def __init__(
@@ -144,7 +155,7 @@ class _Exported(Telemetry):
         self,
         name: str,
         *,
-        kind: Kind = "INTERNAL",
+        kind: SpanKind = "INTERNAL",
         parent: str = "",
         links: Sequence[str] = (),
         attributes: Attributes | None = None,
@@ -154,27 +165,27 @@ class _Exported(Telemetry):
         parent_context, context = parent or CURRENT.get(), Context()
         if parent_context:
             context = trace.set_span_in_context(
-                trace.NonRecordingSpan(_remote(parent_context)), context
+                trace.NonRecordingSpan(_parse_span_context(parent_context)), context
             )
-        others = [trace.Link(_remote(each)) for each in links]
+        span_links = [trace.Link(_parse_span_context(link)) for link in links]
         return _RecordedSpan(
-            self._tracer.start_span(name, context, trace.SpanKind[kind], attributes, others)
+            self._tracer.start_span(name, context, trace.SpanKind[kind], attributes, span_links)
         )
 
     def instrument(self, metric: Metric) -> Instrument:
-        described = metric.name, metric.unit, metric.description
+        definition = metric.name, metric.unit, metric.description
         if metric.kind == "counter":
-            record = self._meter.create_counter(*described).add
+            record = self._meter.create_counter(*definition).add
         else:
             record = self._meter.create_histogram(
-                *described, explicit_bucket_boundaries_advisory=metric.buckets
+                *definition, explicit_bucket_boundaries_advisory=metric.buckets
             ).record
-        return lambda value, *attributes: record(value, _attributes_of(metric, attributes))
+        return lambda value, *attributes: record(value, _build_attributes(metric, attributes))
 
     def gauge(self, metric: Metric, read: Callable[[], Iterable[Reading]]) -> None:
         def observe(_: CallbackOptions) -> Iterable[Observation]:
             return [
-                Observation(value, _attributes_of(metric, attributes))
+                Observation(value, _build_attributes(metric, attributes))
                 for value, *attributes in read()
             ]
 
@@ -184,10 +195,10 @@ class _Exported(Telemetry):
         self._stop()
 
 
-def _attributes_of(metric: Metric, attributes: Sequence[str]) -> dict[str, str]:
+def _build_attributes(metric: Metric, attributes: Sequence[str]) -> dict[str, str]:
     return dict(zip(metric.attributes, attributes, strict=True))
 
 
-def _remote(context: str) -> trace.SpanContext:
-    _, trace_id, span_id, flags = (int(each, 16) for each in context.split("-"))
+def _parse_span_context(context: str) -> trace.SpanContext:
+    _, trace_id, span_id, flags = (int(part, 16) for part in context.split("-"))
     return trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))

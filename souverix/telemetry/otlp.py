@@ -1,8 +1,9 @@
-"""Exporters for OTLP that put a `Buffer` between the SDK and the receiver.
+"""OTLP exporters that place a `Buffer` between the SDK and the receiver.
 
-OpenTelemetry's exporters cannot send a request that was serialised earlier, and do not tell whether a failure is final.
-So their transports are used directly. These keep what the `OTEL_EXPORTER_OTLP_*` variables say, such as headers and
-certificates. They are not public, so the extra `otlp` allows only one minor version of the library.
+OpenTelemetry's exporters cannot send a previously serialised request, and do not report whether a failure is permanent.
+This module therefore calls their transports directly, which still honour `OTEL_EXPORTER_OTLP_*` settings such as
+headers and certificates. Because the transports are private APIs, the `otlp` extra pins one minor version of the
+library.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from opentelemetry.sdk.trace.export import SpanExporter, SpanExportResult
 from souverix.telemetry.buffer import MAX_PAUSE_S, Buffer, ReceiverUnavailable, RequestRejected
 from souverix.telemetry.settings import TelemetrySettings
 
-#: Time limit of one export. The transports show no progress, and a long wait only delays later requests.
+#: The timeout for one export. Generous because the transports report no progress, and waiting only delays the queue.
 EXPORT_TIMEOUT_S = 600.0
 
-#: How long each signal is still sent when the process ends.
+#: How long to flush each signal at shutdown.
 CLOSE_TIMEOUT_S = 2.5
 
-#: "OTLP Specification", Failures. RESOURCE_EXHAUSTED is left out, because it also answers a request that is too large.
+#: From "Failures" in the OTLP specification. RESOURCE_EXHAUSTED is omitted because oversized requests also cause it.
 _RETRYABLE_CODES = frozenset(
     {
         grpc.StatusCode.ABORTED,
@@ -55,37 +56,44 @@ _RETRYABLE_STATUSES = frozenset(
 def new_exporters(
     settings: TelemetrySettings, directory: Path | None
 ) -> tuple[SpanExporter, MetricExporter]:
-    """Returns the exporters of spans and metrics. Each has half of the buffer. Raises `ImportError`."""
+    """Creates the span and metric exporters, each with half of the buffer space. Raises `ImportError`."""
     url, timeout_s = settings.endpoint.rstrip("/"), EXPORT_TIMEOUT_S
-    spans: Any
-    values: Any
+    span_transport: Any
+    metric_transport: Any
     if settings.protocol == "grpc":
         from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
         from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
 
         options: Any = (("grpc.max_reconnect_backoff_ms", int(MAX_PAUSE_S * 1000)),)
-        spans = OTLPSpanExporter(url, channel_options=options)
-        values = OTLPMetricExporter(url, channel_options=options)
-        send_spans = partial(_call, spans, ExportTraceServiceRequest.FromString)
-        send_values = partial(_call, values, ExportMetricsServiceRequest.FromString)
+        span_transport = OTLPSpanExporter(url, channel_options=options)
+        metric_transport = OTLPMetricExporter(url, channel_options=options)
+        send_spans = partial(_export_grpc, span_transport, ExportTraceServiceRequest.FromString)
+        send_metrics = partial(
+            _export_grpc, metric_transport, ExportMetricsServiceRequest.FromString
+        )
     else:
         from opentelemetry.exporter.otlp.proto.http import metric_exporter, trace_exporter
 
-        spans = trace_exporter.OTLPSpanExporter(f"{url}/v1/traces", timeout=timeout_s)
-        values = metric_exporter.OTLPMetricExporter(f"{url}/v1/metrics", timeout=timeout_s)
-        send_spans, send_values = partial(_post, spans), partial(_post, values)
+        span_transport = trace_exporter.OTLPSpanExporter(f"{url}/v1/traces", timeout=timeout_s)
+        metric_transport = metric_exporter.OTLPMetricExporter(
+            f"{url}/v1/metrics", timeout=timeout_s
+        )
+        send_spans, send_metrics = (
+            partial(_export_http, span_transport),
+            partial(_export_http, metric_transport),
+        )
 
-    def buffer(signal: str, send: Callable[[bytes], None]) -> Buffer:
+    def create_buffer(signal: str, send: Callable[[bytes], None]) -> Buffer:
         max_bytes = int(settings.buffer_mib * 1024 * 1024 / 2)
         return Buffer(signal, send, directory and directory / signal, max_bytes)
 
     return (
-        _Spans(buffer("spans", send_spans), spans),
-        _Metrics(buffer("metrics", send_values), values),
+        _BufferedSpanExporter(create_buffer("spans", send_spans), span_transport),
+        _BufferedMetricExporter(create_buffer("metrics", send_metrics), metric_transport),
     )
 
 
-def _call(exporter: Any, parse: Callable[[bytes], Any], request: bytes) -> None:
+def _export_grpc(exporter: Any, parse: Callable[[bytes], Any], request: bytes) -> None:
     try:
         exporter._client.Export(
             parse(request), metadata=exporter._headers, timeout=EXPORT_TIMEOUT_S
@@ -93,11 +101,11 @@ def _call(exporter: Any, parse: Callable[[bytes], Any], request: bytes) -> None:
     except grpc.RpcError as error:
         failure = ReceiverUnavailable if error.code() in _RETRYABLE_CODES else RequestRejected
         raise failure(f"{error.code().name}: {error.details()}") from error
-    except ValueError as error:  # The channel was closed meanwhile.
+    except ValueError as error:  # The channel was closed concurrently.
         raise ReceiverUnavailable(str(error)) from error
 
 
-def _post(exporter: Any, request: bytes) -> None:
+def _export_http(exporter: Any, request: bytes) -> None:
     result = exporter._client._submit(exporter._client._compress(request), EXPORT_TIMEOUT_S)
     status = result.status_code
     if status is None:
@@ -107,7 +115,7 @@ def _post(exporter: Any, request: bytes) -> None:
         raise failure(f"{status} {result.reason}")
 
 
-class _Spans(SpanExporter):
+class _BufferedSpanExporter(SpanExporter):
     def __init__(self, buffer: Buffer, transport: SpanExporter) -> None:
         self._buffer = buffer
         self._transport = transport
@@ -121,7 +129,7 @@ class _Spans(SpanExporter):
         self._transport.shutdown()
 
 
-class _Metrics(MetricExporter):
+class _BufferedMetricExporter(MetricExporter):
     def __init__(self, buffer: Buffer, transport: MetricExporter) -> None:
         super().__init__(transport._preferred_temporality, transport._preferred_aggregation)
         self._buffer = buffer

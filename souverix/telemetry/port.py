@@ -1,6 +1,6 @@
-"""The interface for spans and metrics. The implementation here records nothing, and is used while telemetry is off.
+"""The interface for spans and metrics. The base classes are no-ops, used when telemetry is disabled.
 
-`exporting` has the implementation that records. Each program has its own catalogue of metrics.
+`exporting` contains the real implementation. Each binary defines its own metric catalogue.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ from souverix.telemetry.context import CURRENT
 
 Attributes = Mapping[str, str | int | float | bool]
 
-#: The role of a span in its process, as OpenTelemetry names it.
-Kind = Literal["INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"]
+#: The OpenTelemetry span kind.
+SpanKind = Literal["INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"]
 
 
 class TelemetryUnavailable(Exception):
-    """The requested telemetry is not available; the message says why, and what to do."""
+    """The configured telemetry could not be started."""
 
 
 class Span:
-    """A piece of work that has begun. A `with` block makes it the current span of the task, and ends it.
+    """A started span. A `with` block makes it the task's current span and ends it on exit.
 
-    This implementation records nothing, and only passes on the trace context of a caller.
+    This base class records nothing and only propagates the caller's trace context.
     """
 
     def __init__(self, context: str = "") -> None:
-        #: Its position in a trace, or empty.
+        #: The span's trace context, or an empty string.
         self.context = context
 
     def set(self, name: str, value: str | int | float | bool) -> None:
-        """Adds an attribute that was not known at the start."""
+        """Sets an attribute on the span."""
 
     def failed(self, error_type: str) -> None:
-        """Marks the work as failed. `error_type` must come from a small set of words."""
+        """Marks the span as failed. `error_type` must have low cardinality."""
 
     def end(self) -> None:
         """Ends the span. Only needed without a `with` block."""
@@ -53,20 +53,20 @@ NO_SPAN = Span()
 
 
 class Metric(NamedTuple):
-    """One metric of a catalogue."""
+    """A metric definition."""
 
     name: str
     kind: Literal["counter", "histogram", "gauge"]
-    #: UCUM unit: "s", "By", "{event}". Never "1", for which only a collector appends `_ratio` to the name.
+    #: The UCUM unit: "s", "By", "{event}". Avoid "1", which gets a `_ratio` name suffix only when a collector is used.
     unit: str
     description: str
-    #: Names of its attributes. Each must have few values (a method, a domain, a peer), so never a node.
+    #: The attribute names. Each must have low cardinality, such as a method, domain or peer, but never a node.
     attributes: tuple[str, ...] = ()
     #: Upper bounds of a histogram's buckets.
     buckets: tuple[float, ...] = ()
 
 
-#: A value of a gauge, and the values of the metric's attributes in their order.
+#: A gauge value followed by the metric's attribute values, in declaration order.
 Reading = tuple[float, *tuple[str, ...]]
 
 
@@ -74,7 +74,7 @@ class Instrument(Protocol):
     """Records measurements."""
 
     def __call__(self, value: float, /, *attributes: str) -> None:
-        """Records a value, or adds it to a counter. Takes the values of the metric's attributes in their order."""
+        """Records a value or adds it to a counter. `attributes` are the attribute values in declaration order."""
 
 
 def _drop(value: float, /, *attributes: str) -> None:
@@ -82,7 +82,7 @@ def _drop(value: float, /, *attributes: str) -> None:
 
 
 class Telemetry:
-    """The spans and metrics of one process. This implementation records none."""
+    """A process's spans and metrics. This base class records nothing."""
 
     #: Whether anything is recorded. If not, callers should not compute expensive attributes.
     is_on = False
@@ -91,14 +91,19 @@ class Telemetry:
         self,
         name: str,
         *,
-        kind: Kind = "INTERNAL",
+        kind: SpanKind = "INTERNAL",
         parent: str = "",
         links: Sequence[str] = (),
         attributes: Attributes | None = None,
     ) -> Span:
-        """Starts a span below the trace context `parent`, and links it to others.
+        """Starts a span.
 
-        Without a parent: below the task's current span, or as the start of a new trace.
+        Args:
+            name: The span name.
+            kind: The OpenTelemetry span kind.
+            parent: The parent trace context. Defaults to the task's current span, or else starts a new trace.
+            links: The trace contexts of related spans.
+            attributes: The initial span attributes.
         """
         return Span(parent) if parent else NO_SPAN
 
@@ -110,7 +115,7 @@ class Telemetry:
         """Registers a gauge. `read` is called by another thread at each export, so it must be thread-safe."""
 
     def stop(self) -> None:
-        """Sends waiting data and stops; takes a few seconds at most."""
+        """Flushes pending data and shuts down within a few seconds."""
 
 
 OFF = Telemetry()

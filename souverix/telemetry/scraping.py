@@ -1,4 +1,4 @@
-"""The HTTP server that Prometheus scrapes. It answers only this host, and the networks that are allowed."""
+"""The HTTP server that Prometheus scrapes. It accepts connections only from loopback and the allowed networks."""
 
 from __future__ import annotations
 
@@ -10,44 +10,44 @@ from socketserver import ThreadingMixIn
 from typing import Any
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
-#: Most connections at once. Each has a thread, and a few servers of Prometheus need one each.
+#: Maximum concurrent connections. Each uses a thread, and a Prometheus server needs only one.
 MAX_CONNECTIONS = 16
 
-#: Time in seconds after which a silent connection is closed: Prometheus's default limit for a scrape.
-SILENCE_LIMIT_S = 10.0
+#: Idle connections are closed after this long, which matches Prometheus's default scrape timeout.
+IDLE_TIMEOUT_S = 10.0
 
 
 class _Handler(WSGIRequestHandler):
-    timeout = SILENCE_LIMIT_S
+    timeout = IDLE_TIMEOUT_S
 
     def log_message(self, *_: Any, **__: Any) -> None:
-        """Logs nothing."""
+        """Disables access logging."""
 
 
 class ScrapeServer(ThreadingMixIn, WSGIServer):
-    """Listens at HOST:PORT. Raises `OSError` if that cannot be bound."""
+    """Listens on HOST:PORT. Raises `OSError` if the address cannot be bound."""
 
     daemon_threads = True
 
     def __init__(self, address: str, allowed_networks: Sequence[str]) -> None:
-        self._networks = [ipaddress.ip_network(each) for each in allowed_networks]
+        self._networks = [ipaddress.ip_network(network) for network in allowed_networks]
         self._places = threading.Semaphore(MAX_CONNECTIONS)
         host, _, port = address.rpartition(":")
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host.strip("[]"), int(port)), _Handler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Tells whether a caller is allowed, and takes a place for it."""
+        """Accepts a connection if the client is allowed and a connection slot can be reserved."""
         ip = ipaddress.ip_address(client_address[0])
         ip = getattr(ip, "ipv4_mapped", None) or ip
         is_allowed = ip.is_loopback or any(ip in network for network in self._networks)
         return is_allowed and self._places.acquire(blocking=False)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        """Answers a caller, and frees its place."""
+        """Handles a request and releases its connection slot."""
         try:
             super().finish_request(request, client_address)
         except OSError:
-            pass  # The caller has left, or is silent.
+            pass  # The client disconnected or timed out.
         finally:
             self._places.release()

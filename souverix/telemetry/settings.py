@@ -1,4 +1,4 @@
-"""The telemetry settings of all programs."""
+"""Telemetry settings shared by all binaries."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Annotated
 from urllib.parse import urlsplit
 
-from souverix.settings.addresses import Address, host_of, is_loopback, is_safe_url
+from souverix.settings.addresses import Address, is_loopback, is_safe_url, parse_host
 from souverix.settings.declaration import Rule, at_least, max_entries, one_of
 
 
 def _is_endpoint(endpoint: str) -> bool:
-    """Tells whether an OTLP receiver may be at the URL: on this host, or beyond it with TLS."""
+    """Returns whether a URL is a valid OTLP endpoint: HTTPS or loopback HTTP, with an explicit port."""
     return is_safe_url(endpoint) and urlsplit(endpoint).port is not None
 
 
@@ -26,46 +26,47 @@ def _is_network(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class TelemetrySettings:
-    """Where telemetry is sent; by default nowhere."""
+    """Telemetry export. Disabled by default."""
 
-    #: URL of the OTLP receiver. Empty: nothing is sent.
+    #: URL of the OTLP receiver. If empty, OTLP export is disabled.
     endpoint: Annotated[
         str,
-        Rule("a URL such as http://127.0.0.1:4317; on other hosts only https://", _is_endpoint),
+        Rule("a URL such as http://127.0.0.1:4317; remote hosts require https://", _is_endpoint),
     ] = ""
-    #: Protocol of the receiver.
+    #: OTLP transport protocol.
     protocol: Annotated[str, one_of("grpc", "http/protobuf")] = "grpc"
-    #: Fraction of the traces started here that are recorded. For other traces, the program that started them decides.
+    #: Sampling ratio for traces that start in this process. Other traces follow the caller's sampling decision.
     sampling_ratio: Annotated[float, at_least(0, 1)] = 1.0
-    #: Where Prometheus can scrape metrics, without TLS. Empty: nowhere.
+    #: Listen address for Prometheus scrapes, without TLS. If empty, the endpoint is disabled.
     prometheus_address: Address = ""
-    #: The other hosts that may scrape. Empty: none, and `prometheus_address` must be a loopback address.
+    #: Remote addresses or networks that may scrape metrics. If empty, `prometheus_address` must be a loopback address.
     prometheus_allowed_networks: Annotated[
         tuple[
             Annotated[str, Rule("an IP address, or a network such as 10.0.0.0/8", _is_network)], ...
         ],
         max_entries(64),
     ] = ()
-    #: Service name in traces and metrics. Empty: the program's own.
+    #: Service name in traces and metrics. Defaults to the name of the binary.
     service_name: str = ""
-    #: More attributes of this process.
+    #: Additional OpenTelemetry resource attributes.
     resource_attributes: Annotated[
         tuple[Annotated[str, Rule("NAME=VALUE", lambda pair: pair.find("=") > 0)], ...],
         max_entries(64),
     ] = ()
-    #: Seconds between two exports of metrics, when gauges are also read.
+    #: Interval between metric exports, in seconds. Gauges are sampled at the same interval.
     interval_s: Annotated[float, at_least(0.1, 3600)] = 15.0
-    #: Disk space for what the receiver has not taken yet, half each for spans and metrics. Beyond it, the oldest data
-    #: is dropped. 0: only a little waits, in memory.
+    #: Disk space for unsent telemetry, split equally between spans and metrics. When it is full, the oldest data is
+    #: dropped. If 0, only a small in-memory buffer is used.
     buffer_mib: Annotated[float, at_least(0, 1024)] = 64.0
 
     def __post_init__(self) -> None:
-        """Raises `ValueError` if metrics would leave this host, and nobody has said for whom."""
+        """Raises `ValueError` if metrics would be exposed beyond loopback without an allowlist."""
         address = self.prometheus_address
-        if address and not (is_loopback(host_of(address)) or self.prometheus_allowed_networks):
+        if address and not (is_loopback(parse_host(address)) or self.prometheus_allowed_networks):
             raise ValueError(
-                f"prometheus_address is {address!r}, but must be a loopback address, because it has no TLS. To scrape "
-                "from other hosts, name them in telemetry.prometheus_allowed_networks"
+                f"prometheus_address is {address!r}, but must be a loopback address, because the "
+                "listener does not use TLS; to allow remote scrapes, set "
+                "telemetry.prometheus_allowed_networks"
             )
 
     @property

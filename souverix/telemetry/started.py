@@ -1,4 +1,4 @@
-"""Starts the telemetry of a process. Imports OpenTelemetry only if telemetry is on."""
+"""Starts a process's telemetry. Imports OpenTelemetry only if telemetry is enabled."""
 
 from __future__ import annotations
 
@@ -17,9 +17,13 @@ def start(
     resource: Mapping[str, str],
     directory: Path | None = None,
 ) -> Telemetry:
-    """Starts telemetry; returns `OFF` if the settings request none. Raises `TelemetryUnavailable`.
+    """Starts telemetry, or returns `OFF` if it is disabled. Raises `TelemetryUnavailable`.
 
-    What the receiver has not taken waits below `directory`; without one, in memory.
+    Args:
+        settings: The telemetry configuration.
+        service_name: The service name to use unless `settings` overrides it.
+        resource: OpenTelemetry resource attributes that identify the process.
+        directory: The data directory for buffering unsent telemetry, or None to buffer in memory.
     """
     if not settings.is_on:
         return OFF
@@ -48,6 +52,6 @@ def _optional_imports(settings: TelemetrySettings) -> Iterator[None]:
         exporters = {"otlp": settings.endpoint, "prometheus": settings.prometheus_address}
         extras = ",".join(extra for extra, address in exporters.items() if address)
         raise TelemetryUnavailable(
-            f"telemetry is on, and {error.name or error} is not installed: run pip install '.[{extras}]', or leave "
-            "telemetry.endpoint and telemetry.prometheus_address empty"
+            f"telemetry is enabled, but {error.name or error} is not installed; run pip install "
+            f"'.[{extras}]', or unset telemetry.endpoint and telemetry.prometheus_address"
         ) from error

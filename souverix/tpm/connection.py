@@ -1,4 +1,4 @@
-"""Commands to a TPM, over a character device or swtpm's Unix socket (Part 3)."""
+"""Sends commands to a TPM over a character device or swtpm's Unix socket (TPM 2.0 Library, Part 3)."""
 
 import errno
 import os
@@ -12,33 +12,34 @@ from contextlib import contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
 
-from souverix.tpm.errors import TpmError, TpmRefusedError, TpmUnavailableError
-from souverix.tpm.structures import Reader, StructureError, sized
+from souverix.tpm.errors import TpmCommandError, TpmError, TpmUnavailableError
+from souverix.tpm.structures import Reader, StructureError, pack_tpm2b
 from souverix.tpm.templates import ENDORSEMENT_HIERARCHY
 
-# The session that gives an empty password.
+# TPM_RS_PW, the password authorization session. The password is always empty.
 PASSWORD = 0x40000009
-# The end of the parameters of a command that makes a key: no outside data, no PCRs.
+# The trailing parameters of a key creation command: empty outsideInfo and creationPCR.
 _NO_CREATION_DATA = bytes(6)
 _HEADER = struct.Struct(">HII")
 _NO_SESSIONS, _SESSIONS = 0x8001, 0x8002
 # The size of the kernel's buffer.
 _MAX_RESPONSE_BYTES = 4096
-# TPM_RC_YIELDED, TESTING, NV_RATE and RETRY: the same command will work later.
+# TPM_RC_YIELDED, TESTING, NV_RATE and RETRY: transient errors after which the command can be retried.
 _TRY_AGAIN = (0x908, 0x90A, 0x920, 0x922)
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.01, 1.0
 _TRANSIENT_OBJECTS, _LOADED_SESSIONS = 0x80000000, 0x02000000
-_SWITCHED_OFF = (
-    "it is switched off, wholly or in part. Enable it and its hierarchies in the firmware's setup"
-)
+_DISABLED_MESSAGE = "the TPM or one of its hierarchies is disabled; enable it in the firmware setup"
 _CAUSES = {
-    0x00A: "it is a TPM 1.2, and a TPM 2.0 is needed",
-    0x01E: "it is a TPM 1.2, and a TPM 2.0 is needed",
-    0x085: _SWITCHED_OFF,
-    0x0A2: "its endorsement hierarchy has a password. Remove it: tpm2_changeauth -c endorsement -p PASSWORD",
-    0x100: _SWITCHED_OFF,
-    0x101: "it has failed its self-test. Switch the machine off and on; if that does not help, replace the TPM",
-    0x921: "it is locked after wrong passwords. Wait, or run: tpm2_dictionarylockout --clear-lockout",
+    0x00A: "the device is a TPM 1.2, but TPM 2.0 is required",
+    0x01E: "the device is a TPM 1.2, but TPM 2.0 is required",
+    0x085: _DISABLED_MESSAGE,
+    0x0A2: "the endorsement hierarchy has a password; remove it with: tpm2_changeauth -c endorsement -p PASSWORD",
+    0x100: _DISABLED_MESSAGE,
+    0x101: "the TPM failed its self-test; power-cycle the machine, and replace the TPM if the error persists",
+    0x921: (
+        "the TPM is locked out after too many wrong passwords; wait, or run: tpm2_dictionarylockout "
+        "--clear-lockout"
+    ),
 }
 
 
@@ -74,13 +75,13 @@ class Capability(IntEnum):
     PROPERTIES = 6
 
 
-def creation(template: bytes) -> bytes:
-    """The parameters that make a key without a password from the template."""
-    return sized(bytes(4)) + sized(template) + _NO_CREATION_DATA
+def encode_create_parameters(template: bytes) -> bytes:
+    """Encodes the parameters for creating a passwordless key from a template."""
+    return pack_tpm2b(bytes(4)) + pack_tpm2b(template) + _NO_CREATION_DATA
 
 
 class Connection:
-    """An open TPM: see `connected`. Each method raises TpmRefusedError if the TPM answers with an error."""
+    """An open TPM connection; see `open_connection`. Methods raise TpmCommandError if the TPM returns an error."""
 
     def __init__(self, path: Path, descriptor: int, deadline_s: float) -> None:
         self._path = path
@@ -95,7 +96,14 @@ class Connection:
         parameters: bytes = b"",
         sessions: Sequence[int] = (),
     ) -> Reader:
-        """Runs a command, and returns its results. `sessions` authorize the first handles."""
+        """Runs a command and returns a reader for its response parameters.
+
+        Args:
+            command: The command code.
+            handles: The command's handle area.
+            parameters: The encoded command parameters.
+            sessions: The sessions that authorize the leading handles, in the same order.
+        """
         response = self._run(command, handles, parameters, sessions)
         return Reader(response.take(response.number(4))) if sessions else response
 
@@ -106,7 +114,10 @@ class Connection:
         parameters: bytes = b"",
         sessions: Sequence[int] = (),
     ) -> int:
-        """Runs a command that loads an object or a session, and returns its handle. A TPM has room for three each."""
+        """Runs a `command` that loads an object or session, and returns the handle. See `call` for the arguments.
+
+        A TPM may have space for as few as three objects and three sessions.
+        """
         handle = self._run(command, handles, parameters, sessions).number(4)
         self._loaded.add(handle)
         return handle
@@ -114,34 +125,37 @@ class Connection:
     def primary(self, template: bytes) -> int:
         """Loads the key that the TPM derives from the template and its endorsement seed."""
         return self.load(
-            Command.CREATE_PRIMARY, [ENDORSEMENT_HIERARCHY], creation(template), [PASSWORD]
+            Command.CREATE_PRIMARY,
+            [ENDORSEMENT_HIERARCHY],
+            encode_create_parameters(template),
+            [PASSWORD],
         )
 
     def public(self, handle: int) -> bytes:
-        """The TPMT_PUBLIC of a key."""
+        """Returns a key's TPMT_PUBLIC."""
         return self.call(Command.READ_PUBLIC, [handle]).sized()
 
     def capability(self, capability: Capability, first: int, count: int) -> Reader:
-        """A list of at most `count` entries that describe the TPM."""
+        """Runs TPM2_GetCapability, and returns a reader for a list of up to `count` entries."""
         results = self.call(
             Command.GET_CAPABILITY, (), struct.pack(">III", capability, first, count)
         )
-        results.take(5)  # whether there are more, and the capability
+        results.take(5)  # Skip the moreData and capability fields.
         return results
 
     def handles(self, first: int, count: int) -> list[int]:
-        """The handles of one type that are in use, from `first` on."""
+        """Returns up to `count` handles that are in use, starting at `first` and of the same type."""
         results = self.capability(Capability.HANDLES, first, count)
         return [results.number(4) for _ in range(results.number(4))]
 
     def unload(self, handle: int) -> None:
-        """Frees the room of what `load` has returned. Leaves a persistent key alone."""
+        """Flushes a handle returned by `load`. Does nothing for a persistent key."""
         if handle in self._loaded:
             self._loaded.remove(handle)
             self.call(Command.FLUSH_CONTEXT, (), handle.to_bytes(4))
 
     def unload_all(self) -> None:
-        """Frees all that is loaded, also what a killed process has left. Only for a TPM that is not shared."""
+        """Flushes all objects and sessions, including any left by a killed process. Requires exclusive TPM access."""
         for first in (_TRANSIENT_OBJECTS, _LOADED_SESSIONS):
             for handle in self.handles(first, 64):
                 self.call(Command.FLUSH_CONTEXT, (), handle.to_bytes(4))
@@ -151,7 +165,7 @@ class Connection:
     ) -> Reader:
         body = b"".join(handle.to_bytes(4) for handle in handles)
         if sessions:
-            # No nonce, the session continues, and no password.
+            # Empty nonce, continueSession set, empty password.
             area = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
             body += len(area).to_bytes(4) + area
         body += parameters
@@ -168,12 +182,12 @@ class Connection:
             time.sleep(min(pause_s, self._remaining_s()))
             pause_s = min(2 * pause_s, _MAX_PAUSE_S)
 
-    def _refusal(self, command: IntEnum, code: int) -> TpmRefusedError:
-        # With bit 7, the other bits say which argument is meant.
-        plain = code & 0xBF if code & 0x80 else code
-        cause = _CAUSES.get(plain, f"`tpm2_rc_decode {code:#x}` tells why")
-        return TpmRefusedError(
-            f"the TPM at {self._path} refuses {command.name} ({code:#x}): {cause}", plain
+    def _refusal(self, command: IntEnum, code: int) -> TpmCommandError:
+        # If bit 7 is set, the code also identifies the offending argument. Mask that part out.
+        base_code = code & 0xBF if code & 0x80 else code
+        cause = _CAUSES.get(base_code, f"run `tpm2_rc_decode {code:#x}` for details")
+        return TpmCommandError(
+            f"the TPM at {self._path} rejected {command.name} ({code:#x}): {cause}", base_code
         )
 
     def _remaining_s(self) -> float:
@@ -191,20 +205,20 @@ class Connection:
             if not poll.poll(1000 * self._remaining_s()):
                 raise TimeoutError
             if not (part := os.read(self._descriptor, _MAX_RESPONSE_BYTES)):
-                raise ConnectionError("it has closed the connection")
+                raise ConnectionError("the connection was closed")
             response += part
             if len(response) >= _HEADER.size:
                 size_bytes = _HEADER.unpack_from(response)[1]
             if size_bytes > _MAX_RESPONSE_BYTES:
-                raise StructureError("its response is not that of a TPM")
+                raise StructureError("the response is not a valid TPM response")
         return response
 
 
 @contextmanager
-def connected(path: Path, timeout_s: float) -> Iterator[Connection]:
-    """Opens the TPM for a few commands, which may take `timeout_s` together. Raises TpmUnavailableError.
+def open_connection(path: Path, timeout_s: float) -> Iterator[Connection]:
+    """Opens the TPM for a sequence of commands with a total timeout of `timeout_s`. Raises TpmUnavailableError.
 
-    Nothing stays loaded afterwards. So a restart of the TPM loses nothing, and other processes get their turn.
+    Nothing remains loaded afterwards, so a TPM restart loses no state and other processes can use the device.
     """
     deadline_s = time.monotonic() + timeout_s
     try:
@@ -212,7 +226,7 @@ def connected(path: Path, timeout_s: float) -> Iterator[Connection]:
         try:
             connection = Connection(path, descriptor, deadline_s)
             if path.resolve().name.startswith("tpmrm") and path.is_char_device():
-                # The kernel's resource manager keeps its users apart, and cleans up after each.
+                # The kernel's resource manager isolates clients and cleans up after them.
                 yield connection
                 return
             connection.unload_all()
@@ -224,7 +238,7 @@ def connected(path: Path, timeout_s: float) -> Iterator[Connection]:
         finally:
             os.close(descriptor)
     except (OSError, StructureError) as error:
-        raise TpmUnavailableError(_explained(path, error, timeout_s)) from error
+        raise TpmUnavailableError(_describe_error(path, error, timeout_s)) from error
 
 
 def _open(path: Path, timeout_s: float) -> int:
@@ -232,7 +246,7 @@ def _open(path: Path, timeout_s: float) -> int:
     if stat.S_ISCHR(mode):
         return os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_NOCTTY)
     if not stat.S_ISSOCK(mode):
-        raise OSError("it is neither a character device nor a socket")
+        raise OSError("the path is neither a character device nor a socket")
     with socket.socket(socket.AF_UNIX) as stream:
         # swtpm serves one client at a time. With Python's own timeout, connect() would not wait for its turn.
         stream.setsockopt(
@@ -242,16 +256,17 @@ def _open(path: Path, timeout_s: float) -> int:
         return stream.detach()
 
 
-def _explained(path: Path, error: Exception, timeout_s: float) -> str:
+def _describe_error(path: Path, error: Exception, timeout_s: float) -> str:
     match error:
         case FileNotFoundError():
-            return f"there is no TPM at {path}. Check the path, and that the firmware's setup enables the TPM"
+            return f"no TPM found at {path}; check the path, and that the TPM is enabled in the firmware setup"
         case PermissionError(errno=errno.EPERM):
             return (
-                f"this service may not open the TPM at {path}. Add DeviceAllow={path} to its unit"
+                f"this service is not allowed to open the TPM at {path}; add DeviceAllow={path} to "
+                "its systemd unit"
             )
         case PermissionError():
-            return f"this user may not open the TPM at {path}. Add the user to the device's group, usually tss"
+            return f"permission denied opening the TPM at {path}; add the user to the device's group, usually tss"
         case TimeoutError() | BlockingIOError():
-            return f"the TPM at {path} has not answered within {timeout_s:g} s"
-    return f"the TPM at {path} cannot be used: {getattr(error, 'strerror', None) or error}"
+            return f"the TPM at {path} did not respond within {timeout_s:g} s"
+    return f"failed to access the TPM at {path}: {getattr(error, 'strerror', None) or error}"

@@ -1,4 +1,4 @@
-"""What a node asks of its TPM. It stores nothing there, and needs no password."""
+"""The TPM operations that a node uses. They persist nothing in the TPM and require no password."""
 
 import asyncio
 import os
@@ -14,8 +14,15 @@ from typing import Any, NamedTuple, TypeVar
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from souverix.tasks import is_on_event_loop
-from souverix.tpm.connection import PASSWORD, Capability, Command, Connection, connected, creation
-from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmRefusedError, TpmUnavailableError
+from souverix.tpm.connection import (
+    PASSWORD,
+    Capability,
+    Command,
+    Connection,
+    encode_create_parameters,
+    open_connection,
+)
+from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmCommandError, TpmUnavailableError
 from souverix.tpm.structures import (
     HASH_IDS,
     NULL,
@@ -23,12 +30,12 @@ from souverix.tpm.structures import (
     Public,
     Reader,
     Selection,
-    Signed,
+    SignedAttest,
     der_signature,
-    packed_point,
-    packed_selection,
-    sized,
-    words,
+    pack_ecc_point,
+    pack_pcr_selection,
+    pack_tpm2b,
+    pack_uint16,
 )
 from souverix.tpm.templates import (
     ENDORSEMENT_HIERARCHY,
@@ -41,26 +48,29 @@ from souverix.tpm.templates import (
 T = TypeVar("T")
 
 DEFAULT_PATH = Path("/dev/tpmrm0")
-# Operations with P-256 keys take a second or so, but may wait for those of other programs.
+# P-256 operations take about a second, but may have to wait for other processes.
 TIMEOUT_S = 30.0
-# Deriving an RSA endorsement key is a search for primes. Linux allows it 300 s.
+# Deriving an RSA endorsement key requires a slow prime search, for which Linux allows 300 s.
 _ENDORSEMENT_TIMEOUT_FACTOR = 10
-# An agent has a handful of users of its TPM. More calls wait only if the TPM is stuck.
+# An agent makes only a few concurrent TPM calls, so a longer queue means that the TPM is stuck.
 MAX_WAITING_CALLS = 32
-# The parent, a node's three keys and three endorsement keys, with room for new keys.
+# Enough for the parent key, three node keys and three endorsement keys, plus replacement keys.
 _MAX_CONTEXTS = 16
 _NO_HANDLE = 0x40000007
-_NO_TICKET = words(0x8024) + _NO_HANDLE.to_bytes(4) + sized(b"")
+_NO_TICKET = pack_uint16(0x8024) + _NO_HANDLE.to_bytes(4) + pack_tpm2b(b"")
 _POLICY_SESSION = b"\1"
 _NV_BUFFER_MAX = 0x12C
 _NV_WRITTEN = 1 << 29
 _INTEGRITY = 0x09F
-# TPM_RC_ASYMMETRIC, HASH, VALUE, KEY_SIZE, TYPE, SIZE, SYMMETRIC and CURVE: the TPM lacks an algorithm.
+# TPM_RC_ASYMMETRIC, HASH, VALUE, KEY_SIZE, TYPE, SIZE, SYMMETRIC and CURVE, which indicate an unsupported algorithm.
 _UNSUPPORTED = (0x081, 0x083, 0x084, 0x087, 0x08A, 0x095, 0x096, 0x0A6)
 
 
 class EndorsementKey(NamedTuple):
-    """A key by which a TPM is known. `certificate` is the manufacturer's, in DER, or empty. `type` is such as "rsa2048"."""
+    """A key that identifies a TPM.
+
+    `certificate` is the manufacturer's DER certificate, if any. `type` is the profile name, such as "rsa2048".
+    """
 
     public: Public
     certificate: bytes
@@ -68,7 +78,7 @@ class EndorsementKey(NamedTuple):
 
 
 class WrappedKey(NamedTuple):
-    """A key outside its TPM. Only the key named `parent_name`, inside the TPM, can decrypt `private`."""
+    """A key that is stored outside the TPM. Only the TPM's parent key `parent_name` can decrypt `private`."""
 
     public: Public
     private: bytes
@@ -76,9 +86,9 @@ class WrappedKey(NamedTuple):
 
 
 class Tpm:
-    """A TPM 2.0. It is opened for each operation, and for no longer.
+    """A TPM 2.0 device, which is kept open only for the duration of each operation.
 
-    Operations block, and raise TpmError. On the thread of an event loop they raise RuntimeError: use `run`.
+    Operations block and raise TpmError. On an event loop thread they raise RuntimeError, so wrap them in `run`.
     """
 
     def __init__(self, path: Path | str, timeout_s: float = TIMEOUT_S) -> None:
@@ -90,37 +100,39 @@ class Tpm:
         self._calls_lock = threading.Lock()
 
     def submit(self, function: Callable[[], T]) -> Future[T]:
-        """Calls the function on the TPM's one thread. The future fails with TpmUnavailableError if too many wait."""
+        """Runs a function on the TPM's worker thread. If the queue is full, the future gets TpmUnavailableError."""
         future: Future[T] = Future()
         with self._calls_lock:
             if len(self._calls) >= MAX_WAITING_CALLS:
                 future.set_exception(self._busy())
                 return future
             if not self._calls:
-                # A daemon, so that a silent TPM does not delay the end of the process.
+                # A daemon thread, so that an unresponsive TPM does not block process exit.
                 threading.Thread(target=self._work, name="tpm", daemon=True).start()
             self._calls.append((future, function))
         return future
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Awaits `submit`."""
+        """Runs a function on the TPM's worker thread and awaits the result."""
         return await asyncio.wrap_future(self.submit(function))
 
     def endorsement_keys(self) -> list[EndorsementKey]:
-        """The keys that have a certificate in the TPM. If none has one, all that the TPM can derive.
+        """Returns the endorsement keys that have a certificate, or all supported ones if none has a certificate.
 
-        Raises TpmUnavailableError if there is none.
+        Raises TpmUnavailableError if the TPM supports none of the key types.
         """
         keys = []
         with self._connected(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
             certificates = {
-                name: _certificate(connection, profile.certificate_index)
+                name: _read_certificate(connection, profile.certificate_index)
                 for name, profile in ENDORSEMENT_PROFILES.items()
             }
-            for name in [name for name, found in certificates.items() if found] or certificates:
+            for name in [
+                name for name, certificate in certificates.items() if certificate
+            ] or certificates:
                 try:
                     handle = self._endorsement_key(connection, ENDORSEMENT_PROFILES[name])
-                except TpmRefusedError as error:
+                except TpmCommandError as error:
                     if error.code in _UNSUPPORTED:
                         continue
                     raise
@@ -132,51 +144,51 @@ class Tpm:
                 connection.unload(handle)
         if not keys:
             raise TpmUnavailableError(
-                f"the TPM at {self.path} has no endorsement key of RSA 2048, P-256 or P-384"
+                f"the TPM at {self.path} has no RSA 2048, P-256 or P-384 endorsement key"
             )
         return keys
 
     def create(self, kind: KeyKind) -> WrappedKey:
-        """Makes a P-256 key for attestation, signing or decryption."""
+        """Creates a P-256 key for attestation, signing or decryption."""
         with self._connected() as connection:
             parent = self._primary(connection, PARENT)
             results = connection.call(
-                Command.CREATE, [parent], creation(key_template(kind)), [PASSWORD]
+                Command.CREATE, [parent], encode_create_parameters(key_template(kind)), [PASSWORD]
             )
             private, public = results.sized(), Public.parse(results.sized())
             return WrappedKey(public, private, Public.parse(connection.public(parent)).name)
 
     def check(self, key: WrappedKey) -> None:
-        """Loads the key, to see whether it still works."""
+        """Loads a key to check that it is still usable."""
         with self._connected() as connection:
             self._key(connection, key)
 
     def sign(self, key: WrappedKey, digest: bytes) -> bytes:
-        """The ECDSA signature of a SHA-256 digest, in DER."""
+        """Signs a SHA-256 digest with ECDSA, and returns the DER signature."""
         with self._connected() as connection:
-            parameters = sized(digest) + words(NULL) + _NO_TICKET
+            parameters = pack_tpm2b(digest) + pack_uint16(NULL) + _NO_TICKET
             results = connection.call(
                 Command.SIGN, [self._key(connection, key)], parameters, [PASSWORD]
             )
             return der_signature(results.rest())
 
     def ecdh(self, key: WrappedKey, peer: ec.EllipticCurvePublicKey) -> bytes:
-        """The shared secret, 32 bytes. It crosses the bus between TPM and processor in clear."""
+        """Computes a 32-byte ECDH shared secret. The secret crosses the bus from the TPM to the CPU in plaintext."""
         with self._connected() as connection:
-            point = sized(packed_point(peer))
+            point = pack_tpm2b(pack_ecc_point(peer))
             results = connection.call(
                 Command.ECDH_ZGEN, [self._key(connection, key)], point, [PASSWORD]
             )
             return Reader(results.sized()).sized().rjust(32, b"\0")
 
-    def certify(self, key: WrappedKey, attestation_key: WrappedKey, nonce: bytes) -> Signed:
-        """States that the key is in the same TPM as the attestation key. The nonce has at most 32 bytes."""
+    def certify(self, key: WrappedKey, attestation_key: WrappedKey, nonce: bytes) -> SignedAttest:
+        """Certifies that `key` is in the same TPM as the attestation key. `nonce` is at most 32 bytes."""
         with self._connected() as connection:
             handles = [self._key(connection, key), self._key(connection, attestation_key)]
             results = connection.call(
-                Command.CERTIFY, handles, sized(nonce) + words(NULL), [PASSWORD] * 2
+                Command.CERTIFY, handles, pack_tpm2b(nonce) + pack_uint16(NULL), [PASSWORD] * 2
             )
-            return Signed(results.sized(), results.rest())
+            return SignedAttest(results.sized(), results.rest())
 
     def activate(
         self,
@@ -185,7 +197,14 @@ class Tpm:
         blob: bytes,
         encrypted_seed: bytes,
     ) -> bytes:
-        """The secret that `make_credential` has encrypted for these two keys."""
+        """Decrypts and returns a secret that was encrypted with `make_credential`.
+
+        Args:
+            endorsement_key: The key that the credential was encrypted to.
+            attestation_key: The key whose name the credential is bound to.
+            blob: The contents of the credential's TPM2B_ID_OBJECT.
+            encrypted_seed: The contents of the credential's TPM2B_ENCRYPTED_SECRET.
+        """
         profile = ENDORSEMENT_PROFILES[endorsement_key.type]
         with self._connected(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
             handles = [
@@ -194,46 +213,48 @@ class Tpm:
             ]
             sessions = [
                 PASSWORD,
-                _policy_session(connection, endorsement_key.public.hash_name, profile),
+                _start_policy_session(connection, endorsement_key.public.hash_name, profile),
             ]
-            parameters = sized(blob) + sized(encrypted_seed)
+            parameters = pack_tpm2b(blob) + pack_tpm2b(encrypted_seed)
             return connection.call(
                 Command.ACTIVATE_CREDENTIAL, handles, parameters, sessions
             ).sized()
 
-    def quote(self, attestation_key: WrappedKey, selection: Selection, nonce: bytes) -> Signed:
-        """States the digest of the selected PCRs. The nonce has at most 32 bytes."""
+    def quote(
+        self, attestation_key: WrappedKey, selection: Selection, nonce: bytes
+    ) -> SignedAttest:
+        """Returns a signed quote of the selected PCRs. `nonce` is at most 32 bytes."""
         with self._connected() as connection:
-            parameters = sized(nonce) + words(NULL) + packed_selection(selection)
+            parameters = pack_tpm2b(nonce) + pack_uint16(NULL) + pack_pcr_selection(selection)
             handle = self._key(connection, attestation_key)
             results = connection.call(Command.QUOTE, [handle], parameters, [PASSWORD])
-            return Signed(results.sized(), results.rest())
+            return SignedAttest(results.sized(), results.rest())
 
     def active_banks(self) -> list[str]:
-        """The banks that have PCRs, such as "sha256"."""
+        """Returns the names of the active PCR banks, such as "sha256"."""
         with self._connected() as connection:
             banks = connection.capability(Capability.PCRS, 0, 1).selection()
         return [bank for bank, pcrs in banks.items() if pcrs]
 
     def read_pcrs(self, selection: Selection) -> dict[str, dict[int, bytes]]:
-        """The values by bank and number. An inactive bank has none."""
+        """Reads PCR values, keyed by bank and index. An inactive bank has no values."""
         values: dict[str, dict[int, bytes]] = {bank: {} for bank in selection}
         with self._connected() as connection:
             for bank, pcrs in selection.items():
-                missing = set(pcrs)
-                while missing:  # a response has eight values at most
+                remaining_pcrs = set(pcrs)
+                while remaining_pcrs:  # Each response contains at most eight values.
                     results = connection.call(
-                        Command.PCR_READ, (), packed_selection({bank: missing})
+                        Command.PCR_READ, (), pack_pcr_selection({bank: remaining_pcrs})
                     )
-                    _, read, _ = (
+                    _, returned_pcrs, _ = (
                         results.number(4),
                         results.selection().get(bank, ()),
                         results.number(4),
                     )
-                    if missing.isdisjoint(read):
+                    if remaining_pcrs.isdisjoint(returned_pcrs):
                         break
-                    values[bank] |= {pcr: results.sized() for pcr in read}
-                    missing -= set(read)
+                    values[bank] |= {pcr: results.sized() for pcr in returned_pcrs}
+                    remaining_pcrs -= set(returned_pcrs)
         return values
 
     def _work(self) -> None:
@@ -256,20 +277,20 @@ class Tpm:
     @contextmanager
     def _connected(self, timeout_factor: int = 1) -> Iterator[Connection]:
         if is_on_event_loop():
-            raise RuntimeError("a TPM must not block the event loop: use Tpm.run")
+            raise RuntimeError("TPM operations must not block the event loop: use Tpm.run")
         timeout_s = self._timeout_s * timeout_factor
         if not self._turn.acquire(timeout=timeout_s):
             raise self._busy()
         try:
-            with connected(self.path, timeout_s) as connection:
+            with open_connection(self.path, timeout_s) as connection:
                 yield connection
         finally:
             self._turn.release()
 
     def _cached(self, connection: Connection, source: bytes, load: Callable[[], int]) -> int:
-        """Loads a key from its saved context, which spares the TPM the derivation of a primary key."""
+        """Loads a key from its saved context if possible, which avoids deriving the primary key again."""
         if context := self._contexts.get(source):
-            with suppress(TpmRefusedError):  # a reset or a clear has made it invalid
+            with suppress(TpmCommandError):  # A TPM reset or clear invalidates saved contexts.
                 return connection.load(Command.CONTEXT_LOAD, (), context)
         handle = load()
         if len(self._contexts) >= _MAX_CONTEXTS:
@@ -281,9 +302,9 @@ class Tpm:
         return self._cached(connection, template, lambda: connection.primary(template))
 
     def _endorsement_key(self, connection: Connection, profile: EndorsementProfile) -> int:
-        is_kept = connection.handles(profile.handle, 1) == [profile.handle]
-        # The owner can keep any key at that handle. These bytes are type, hash, attributes and policy.
-        if is_kept and connection.public(profile.handle)[:42] == profile.template[:42]:
+        is_persisted = connection.handles(profile.handle, 1) == [profile.handle]
+        # The owner can persist any key at this handle, so compare its type, hash, attributes and policy.
+        if is_persisted and connection.public(profile.handle)[:42] == profile.template[:42]:
             return profile.handle
         return self._primary(connection, profile.template)
 
@@ -294,18 +315,21 @@ class Tpm:
         parent = self._primary(connection, PARENT)
         if Public.parse(connection.public(parent)).name != key.parent_name:
             raise OtherTpmError(
-                f"the TPM at {self.path} is not the one that made the node's keys: "
-                "the TPM was replaced, or this disk is a copy"
+                f"the node's keys were not created by the TPM at {self.path}; the TPM was replaced or "
+                "the disk was cloned"
             )
         try:
             handle = connection.load(
-                Command.LOAD, [parent], sized(key.private) + sized(key.public.data), [PASSWORD]
+                Command.LOAD,
+                [parent],
+                pack_tpm2b(key.private) + pack_tpm2b(key.public.data),
+                [PASSWORD],
             )
-        except TpmRefusedError as error:
+        except TpmCommandError as error:
             if error.code != _INTEGRITY:
                 raise
             raise TpmClearedError(
-                f"the TPM at {self.path} was cleared, so the node's keys are gone"
+                f"the TPM at {self.path} was cleared, so the node's keys are permanently lost"
             ) from error
         connection.unload(parent)
         return handle
@@ -313,29 +337,34 @@ class Tpm:
 
 @lru_cache(maxsize=16)
 def tpm_at(path: Path) -> Tpm:
-    """The process's one Tpm for the path, so that all its keys share a thread."""
+    """Returns the process-wide `Tpm` for a path, so that all of its keys share one worker thread."""
     return Tpm(path)
 
 
-def _policy_session(connection: Connection, hash_name: str, profile: EndorsementProfile) -> int:
-    """A session that may use the endorsement key.
+def _start_policy_session(
+    connection: Connection, hash_name: str, profile: EndorsementProfile
+) -> int:
+    """Starts a policy session that authorizes use of the endorsement key.
 
-    A P-384 key would take an empty password, too. But then each power cut would count as a wrong one.
+    The P-384 key would also accept an empty password, but then each power failure would count towards a lockout.
     """
     parameters = (
-        sized(os.urandom(16)) + sized(b"") + _POLICY_SESSION + words(NULL, HASH_IDS[hash_name])
+        pack_tpm2b(os.urandom(16))
+        + pack_tpm2b(b"")
+        + _POLICY_SESSION
+        + pack_uint16(NULL, HASH_IDS[hash_name])
     )
     session = connection.load(Command.START_AUTH_SESSION, [_NO_HANDLE] * 2, parameters)
-    no_limits = sized(b"") * 3 + bytes(4)
+    no_limits = pack_tpm2b(b"") * 3 + bytes(4)
     connection.call(Command.POLICY_SECRET, [ENDORSEMENT_HIERARCHY, session], no_limits, [PASSWORD])
     if profile.branches:
-        branches = len(profile.branches).to_bytes(4) + b"".join(map(sized, profile.branches))
+        branches = len(profile.branches).to_bytes(4) + b"".join(map(pack_tpm2b, profile.branches))
         connection.call(Command.POLICY_OR, [session], branches)
     return session
 
 
-def _certificate(connection: Connection, index: int) -> bytes:
-    """The certificate at the NV index, without the padding that some manufacturers add. Empty if there is none."""
+def _read_certificate(connection: Connection, index: int) -> bytes:
+    """Reads the certificate at an NV index and strips any manufacturer padding. Returns b"" if there is none."""
     if connection.handles(index, 1) != [index]:
         return b""
     public = Reader(connection.call(Command.NV_READ_PUBLIC, [index]).sized())
@@ -348,12 +377,12 @@ def _certificate(connection: Connection, index: int) -> bytes:
     if not attributes & _NV_WRITTEN:
         return b""
     limit = connection.capability(Capability.PROPERTIES, _NV_BUFFER_MAX, 1)
-    # Early TPMs do not state their limit.
-    is_stated = limit.number(4) and limit.number(4) == _NV_BUFFER_MAX
-    chunk_bytes = (is_stated and limit.number(4)) or 512
+    # Early TPMs do not report their NV buffer size.
+    has_limit = limit.number(4) and limit.number(4) == _NV_BUFFER_MAX
+    chunk_bytes = (has_limit and limit.number(4)) or 512
     data = b""
     for offset in range(0, size_bytes, chunk_bytes):
-        part = words(min(chunk_bytes, size_bytes - offset), offset)
+        part = pack_uint16(min(chunk_bytes, size_bytes - offset), offset)
         data += connection.call(Command.NV_READ, [index, index], part, [PASSWORD]).sized()
-    # A DER sequence with two bytes of length, as each certificate is.
+    # A certificate is always a DER sequence with a two-byte length.
     return data[: 4 + int.from_bytes(data[2:4])] if data.startswith(b"\x30\x82") else b""

@@ -1,6 +1,6 @@
-"""The digest by which firmware and shim measure an EFI program, such as a kernel.
+"""Computes the digest that firmware and shim measure for an EFI program, such as a kernel.
 
-It is that of "Windows Authenticode Portable Executable Signature Format". It leaves out the signatures.
+The digest is defined in "Windows Authenticode Portable Executable Signature Format", and excludes the signatures.
 """
 
 from __future__ import annotations
@@ -9,24 +9,24 @@ import hashlib
 import struct
 from typing import Final
 
-#: Where the data directories begin in the optional header, by its magic number: PE32, PE32+.
+#: The offset of the data directories in the optional header, by magic number (PE32, PE32+).
 _DIRECTORIES: Final = {0x10B: 96, 0x20B: 112}
 
-#: Index of the data directory that names the signatures.
+#: The index of the data directory entry for the certificate table.
 _SIGNATURES: Final = 4
 
 
 def authenticode_digest(image: bytes) -> bytes | None:
-    """Returns the SHA-256 Authenticode digest of a PE/COFF file. None: it is no such file, or it is cut off."""
+    """Returns the SHA-256 Authenticode digest of a PE/COFF file, or None if the file is invalid or truncated."""
     try:
         parts = _hashed_ranges(image)
     except (struct.error, KeyError):
         return None
-    if not parts or not all(begin <= end <= len(image) for begin, end in parts):
+    if not parts or not all(start <= end <= len(image) for start, end in parts):
         return None
     digest = hashlib.sha256()
-    for begin, end in parts:
-        digest.update(memoryview(image)[begin:end])
+    for start, end in parts:
+        digest.update(memoryview(image)[start:end])
     return digest.digest()
 
 
@@ -45,6 +45,6 @@ def _hashed_ranges(image: bytes) -> list[tuple[int, int]]:
         ranges[1:] = [(checksum + 4, entry), (entry + 8, headers_size)]
     table = optional + optional_size
     sections = [struct.unpack_from("<16xII", image, table + 40 * n) for n in range(section_count)]
-    ranges += sorted((begin, begin + size) for size, begin in sections if size)
+    ranges += sorted((start, start + size) for size, start in sections if size)
     hashed_size = headers_size + sum(size for size, _ in sections)
     return [*ranges, (hashed_size, len(image) - signatures_size)]

@@ -1,8 +1,8 @@
-"""Names an endorsement key, and follows its certificate to the root of a manufacturer.
+"""Fingerprints endorsement keys, and verifies their certificates against a TPM manufacturer's CAs.
 
-Source: TCG EK Credential Profile for TPM 2.0. The verifiers of `cryptography` apply the rules of the web, which such
-certificates and their authorities do not follow. A node supplies only its own certificate; each authority comes from an
-administrator.
+Source: TCG EK Credential Profile for TPM 2.0. The verifiers in `cryptography` are not used because they enforce Web PKI
+rules, which these certificates do not follow. A node supplies only its own certificate; all CA certificates are
+configured by an administrator.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 #: The extended key usage tcg-kp-EKCertificate.
 ENDORSEMENT_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.1")
 
-#: Most certificates of one manufacturer. It bounds the signatures that are checked for a stranger.
-MAX_AUTHORITIES: Final = 64
+#: Maximum CA certificates per manufacturer. Limits the signature checks that an unauthenticated client can trigger.
+MAX_MANUFACTURER_CAS: Final = 64
 
-#: What `cryptography` raises for a certificate or a key that cannot be used.
+#: The exceptions that `cryptography` raises for an unusable certificate or key.
 UNUSABLE: Final = (
     ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion, x509.ExtensionNotFound,
     x509.DuplicateExtension, x509.UnsupportedGeneralNameType,
@@ -36,45 +36,48 @@ def fingerprint(key: PublicKeyTypes) -> str:
 
 
 def read_certificate(stored: bytes) -> x509.Certificate:
-    """Parses a certificate in DER, without the padding that a TPM may store after it. Raises one of `UNUSABLE`."""
+    """Parses a DER certificate, ignoring any trailing padding from the TPM. Raises one of `UNUSABLE`."""
     if stored.startswith(b"\x30\x82"):
         stored = stored[: 4 + int.from_bytes(stored[2:4], "big")]
     return x509.load_der_x509_certificate(stored)
 
 
-class ManufacturerAuthorities:
-    """The roots and the intermediate authorities of a manufacturer."""
+class ManufacturerCas:
+    """A TPM manufacturer's root and intermediate CAs."""
 
     def __init__(self, pem: str) -> None:
-        """Raises `ValueError` unless each certificate is that of an authority, and leads to a root among them."""
+        """Raises `ValueError` unless every certificate in `pem` is a CA that chains to a root in the same bundle."""
         try:
             certificates = x509.load_pem_x509_certificates(pem.encode())
-            names = {each: each.subject.rfc4514_string() for each in certificates}
+            names = {
+                certificate: certificate.subject.rfc4514_string() for certificate in certificates
+            }
         except UNUSABLE as error:
-            raise ValueError("has no certificate in PEM, or a damaged one") from error
-        if len(names) > MAX_AUTHORITIES:
+            raise ValueError("must contain one or more valid PEM certificates") from error
+        if len(names) > MAX_MANUFACTURER_CAS:
             raise ValueError(
-                f"has more than {MAX_AUTHORITIES} certificates; make two manufacturers of it"
+                f"has more than {MAX_MANUFACTURER_CAS} certificates; split them across multiple "
+                "manufacturer resources"
             )
-        #: For each authority: itself, and those above it up to its root.
-        self._chains = {each: [each] for each in names if _is_issued_by(each, each)}
+        #: The chain from each CA certificate to its root.
+        self._chains = {root: [root] for root in names if _is_issued_by(root, root)}
         #: The subject of each root, by the SHA-256 of its certificate.
-        self.roots = {_digest(each): names[each] for each in self._chains}
+        self.roots = {_digest(root): names[root] for root in self._chains}
         issuers = list(self._chains)
         while issuers:
             issuer = issuers.pop()
-            for each in names:
-                if each not in self._chains and _is_issued_by(each, issuer):
-                    self._chains[each] = [each, *self._chains[issuer]]
-                    issuers.append(each)
-        for each, name in names.items():
-            if not _is_authority(each):
-                raise ValueError(f"has {name[:160]!r}, which is no certificate authority")
-            if each not in self._chains:
-                raise ValueError(f"has {name[:160]!r} without the root that has signed it")
+            for certificate in names:
+                if certificate not in self._chains and _is_issued_by(certificate, issuer):
+                    self._chains[certificate] = [certificate, *self._chains[issuer]]
+                    issuers.append(certificate)
+        for certificate, name in names.items():
+            if not _is_ca(certificate):
+                raise ValueError(f"contains {name[:160]!r}, which is not a CA certificate")
+            if certificate not in self._chains:
+                raise ValueError(f"contains {name[:160]!r}, but not a chain to its root CA")
 
     def root_of(self, certificate: bytes, key: PublicKeyTypes, now: datetime) -> str | None:
-        """Returns the entry of `roots` that vouches for an endorsement key, or None. `certificate` is in DER."""
+        """Verifies an endorsement key's DER certificate. Returns the digest of its root CA, or None if invalid."""
         try:
             leaf = read_certificate(certificate)
             usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -82,8 +85,8 @@ class ManufacturerAuthorities:
                 return None
             for issuer, chain in self._chains.items():
                 if _is_issued_by(leaf, issuer) and all(
-                    each.not_valid_before_utc <= now <= each.not_valid_after_utc
-                    for each in (leaf, *chain)
+                    member.not_valid_before_utc <= now <= member.not_valid_after_utc
+                    for member in (leaf, *chain)
                 ):
                     return _digest(chain[-1])
         except UNUSABLE:
@@ -95,7 +98,7 @@ def _digest(certificate: x509.Certificate) -> str:
     return hashlib.sha256(certificate.public_bytes(Encoding.DER)).hexdigest()
 
 
-def _is_authority(certificate: x509.Certificate) -> bool:
+def _is_ca(certificate: x509.Certificate) -> bool:
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except UNUSABLE:

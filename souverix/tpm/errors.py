@@ -1,16 +1,16 @@
-"""Why a TPM did not do what it was asked. Each message names the TPM and the cause."""
+"""TPM errors. Each message includes the device path and the cause."""
 
 
 class TpmError(Exception):
-    """Any failure of a TPM."""
+    """The base class for TPM errors."""
 
 
 class TpmUnavailableError(TpmError):
-    """The TPM is missing, busy or silent, or refuses a command. Its keys may work again later."""
+    """The TPM is missing, busy or unresponsive, or rejected a command. Its keys may become usable again."""
 
 
-class TpmRefusedError(TpmUnavailableError):
-    """The TPM has answered with an error. `code` is the TPM_RC, without the number of the argument."""
+class TpmCommandError(TpmUnavailableError):
+    """The TPM returned an error. `code` is the TPM_RC value without the argument index."""
 
     def __init__(self, message: str, code: int) -> None:
         super().__init__(message)
@@ -18,8 +18,8 @@ class TpmRefusedError(TpmUnavailableError):
 
 
 class TpmClearedError(TpmError):
-    """This TPM has made the key, and has been cleared since. The key is gone for good."""
+    """The TPM was cleared after the key was created, so the key is permanently lost."""
 
 
 class OtherTpmError(TpmError):
-    """Another TPM has made the key: the TPM was replaced, or the disk was copied."""
+    """The key was created by a different TPM. Either the TPM was replaced or the disk was cloned."""

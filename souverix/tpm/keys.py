@@ -1,4 +1,4 @@
-"""Keys in a TPM, in the form of the private keys of `cryptography`, and as text for a file."""
+"""TPM-backed keys that implement the `cryptography` private key interface, and their PEM serialization."""
 
 import base64
 import hashlib
@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from souverix.tpm.device import Tpm, WrappedKey, tpm_at
-from souverix.tpm.structures import KeyKind, Public, Reader, StructureError, sized
+from souverix.tpm.structures import KeyKind, Public, Reader, StructureError, pack_tpm2b
 
 PEM_BEGIN = b"-----BEGIN SOUVERIX TPM KEYS-----\n"
 _PEM_END = b"-----END SOUVERIX TPM KEYS-----\n"
@@ -19,7 +19,7 @@ _KINDS = (KeyKind.SIGNING, KeyKind.DECRYPTION, KeyKind.ATTESTATION)
 
 
 class TpmKey(ec.EllipticCurvePrivateKey):
-    """A P-256 key in a TPM. `sign` and `exchange` block and fail as the operations of `Tpm` do."""
+    """A P-256 key in a TPM. Like all `Tpm` operations, `sign` and `exchange` block and can fail."""
 
     def __init__(self, tpm: Tpm, wrapped: WrappedKey) -> None:
         self.tpm = tpm
@@ -31,23 +31,23 @@ class TpmKey(ec.EllipticCurvePrivateKey):
         data: bytes | bytearray | memoryview,
         signature_algorithm: ec.EllipticCurveSignatureAlgorithm,
     ) -> bytes:
-        """The signature in DER. Raises ValueError for another hash than SHA-256."""
+        """Signs `data` and returns the DER signature. Raises ValueError for any hash other than SHA-256."""
         if not isinstance(signature_algorithm.algorithm, hashes.SHA256):
-            raise ValueError("a key in a TPM signs only with SHA-256")
+            raise ValueError("TPM keys support only SHA-256 signatures")
         return self.tpm.sign(self.wrapped, hashlib.sha256(data).digest())
 
     def exchange(self, algorithm: ec.ECDH, peer_public_key: ec.EllipticCurvePublicKey) -> bytes:
-        """The shared secret."""
+        """Computes the ECDH shared secret."""
         del algorithm
         return self.tpm.ecdh(self.wrapped, peer_public_key)
 
     def public_key(self) -> ec.EllipticCurvePublicKey:
-        """The public key. Needs no TPM."""
+        """Returns the public key without accessing the TPM."""
         return self.public.p256_key
 
     @property
     def curve(self) -> ec.EllipticCurve:
-        """P-256."""
+        """The key's curve, which is always P-256."""
         return ec.SECP256R1()
 
     @property
@@ -57,32 +57,32 @@ class TpmKey(ec.EllipticCurvePrivateKey):
 
     def private_numbers(self) -> NoReturn:
         """Raises TypeError."""
-        raise TypeError("a key cannot leave its TPM")
+        raise TypeError("a TPM private key cannot be exported")
 
     def private_bytes(self, *_arguments: object, **_options: object) -> NoReturn:
         """Raises TypeError."""
         self.private_numbers()
 
     def __eq__(self, other: object) -> bool:
-        """Whether it is the same key."""
+        """Compares the wrapped keys."""
         return isinstance(other, TpmKey) and self.wrapped == other.wrapped
 
     def __hash__(self) -> int:
-        """Equal for the same key."""
+        """Hashes the wrapped key."""
         return hash(self.wrapped)
 
     def __copy__(self) -> Self:
-        """Itself, since it never changes."""
+        """Returns `self`, because the key is immutable."""
         return self
 
     def __deepcopy__(self, memo: object) -> Self:
-        """Itself, since it never changes."""
+        """Returns `self`, because the key is immutable."""
         return self
 
 
 @dataclass(frozen=True)
 class NodeKeys:
-    """The three keys of a node, and the fingerprints of the endorsement keys of the TPM that made them."""
+    """A node's three TPM keys, and the endorsement key fingerprints of the TPM that created them."""
 
     tls: TpmKey
     secrets: TpmKey
@@ -91,12 +91,12 @@ class NodeKeys:
 
     @property
     def tpm(self) -> Tpm:
-        """The TPM in which the keys are used."""
+        """The TPM that the keys belong to."""
         return self.tls.tpm
 
     @classmethod
     def create(cls, tpm: Tpm) -> Self:
-        """Makes new keys. Blocks, and raises TpmError."""
+        """Creates new keys. Blocks, and raises TpmError."""
         fingerprints = tuple(key.public.fingerprint for key in tpm.endorsement_keys())
         tls, secrets, attestation = (TpmKey(tpm, tpm.create(kind)) for kind in _KINDS)
         return cls(tls, secrets, attestation, fingerprints)
@@ -107,20 +107,23 @@ class NodeKeys:
             self.tpm.check(key.wrapped)
 
     def to_pem(self) -> bytes:
-        """The keys and the TPM's path as one PEM block. It is of no use without that TPM."""
+        """Serializes the wrapped keys and the device path as one PEM block, which is unusable without the TPM."""
         fields = [os.fsencode(self.tpm.path), " ".join(self.endorsement_fingerprints).encode()]
         for key in (self.tls, self.secrets, self.attestation):
             fields += [key.public.data, key.wrapped.private, key.wrapped.parent_name]
-        data = b"".join(map(sized, fields))
-        # Without the digest, a damaged file would look like a cleared TPM, or like another one.
+        data = b"".join(map(pack_tpm2b, fields))
+        # Without the checksum, a corrupt file would be misreported as a cleared or replaced TPM.
         return PEM_BEGIN + base64.encodebytes(hashlib.sha256(data).digest() + data) + _PEM_END
 
     @classmethod
     def from_pem(cls, text: bytes, tpm: Tpm | None = None) -> Self:
-        """Reads the block of `to_pem` from a text. `tpm` replaces the stored path. Needs no TPM. Raises ValueError."""
+        """Parses the output of `to_pem` without accessing the TPM. Raises ValueError.
+
+        If set, `tpm` overrides the stored device path.
+        """
         data = base64.b64decode(text.partition(PEM_BEGIN)[2].partition(_PEM_END.strip())[0])
         if data[:32] != hashlib.sha256(data[32:]).digest():
-            raise StructureError("the stored TPM keys are missing or damaged")
+            raise StructureError("the stored TPM keys are missing or corrupt")
         reader = Reader(data[32:])
         path, fingerprints = Path(os.fsdecode(reader.sized())), reader.sized().decode().split()
         tls, secrets, attestation = (

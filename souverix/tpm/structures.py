@@ -1,4 +1,4 @@
-"""The TPM's public keys and signed statements, read and verified without a TPM (Part 2)."""
+"""Parses and verifies TPM public keys and attestations in software (TPM 2.0 Library, Part 2)."""
 
 import hashlib
 from collections.abc import Iterable, Mapping
@@ -21,19 +21,19 @@ P256, P384 = 3, 4
 _CURVES = {P256: ec.SECP256R1(), P384: ec.SECP384R1()}
 # Values of TPM_ST.
 CERTIFICATION, QUOTE = 0x8017, 0x8018
-# A restricted key signs data that begin so only if the TPM has made them.
+# TPM_GENERATED_VALUE. A restricted key signs data with this prefix only if the TPM itself generated the data.
 _GENERATED = b"\xffTCG"
 
 Selection = Mapping[str, Iterable[int]]
-"""Numbers of PCRs, 0 to 23, by bank, such as `{"sha256": (0, 7)}`."""
+"""PCR indexes (0 to 23) by bank, such as `{"sha256": (0, 7)}`."""
 
 
 class StructureError(ValueError):
-    """Data that should come from a TPM are malformed, not supported, or not what they claim to be."""
+    """A TPM structure is malformed, is unsupported, or failed verification."""
 
 
 class Attribute(IntFlag):
-    """The bits of TPMA_OBJECT that matter here."""
+    """The TPMA_OBJECT bits that this package uses."""
 
     FIXED_TPM = 1 << 1
     FIXED_PARENT = 1 << 4
@@ -46,13 +46,13 @@ class Attribute(IntFlag):
     SIGN = 1 << 18
 
 
-# The TPM has made the key, and never lets it out.
+# The attributes of a key that was generated in the TPM and cannot be exported.
 FIXED = Attribute.FIXED_TPM | Attribute.FIXED_PARENT | Attribute.SENSITIVE_DATA_ORIGIN
 _USES = Attribute.RESTRICTED | Attribute.DECRYPT | Attribute.SIGN
 
 
 class KeyKind(Enum):
-    """What a key is for, as the attributes that say so."""
+    """A key's purpose. Each value is the corresponding set of usage attributes."""
 
     ENDORSEMENT = Attribute.RESTRICTED | Attribute.DECRYPT
     ATTESTATION = Attribute.RESTRICTED | Attribute.SIGN
@@ -61,82 +61,84 @@ class KeyKind(Enum):
 
 
 class Reader:
-    """Takes big-endian fields from the front of data. Each method raises StructureError if the data do not fit."""
+    """Reads big-endian fields sequentially from a buffer. Methods raise StructureError if the data is malformed."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
         self._offset = 0
 
     def take(self, size_bytes: int) -> bytes:
-        """The next bytes. Raises StructureError."""
+        """Reads the next `size_bytes` bytes. Raises StructureError."""
         start, self._offset = self._offset, self._offset + size_bytes
         if self._offset > len(self._data):
-            raise StructureError("a TPM structure ends too early")
+            raise StructureError("truncated TPM structure")
         return self._data[start : self._offset]
 
     def number(self, size_bytes: int) -> int:
-        """An unsigned integer."""
+        """Reads an unsigned integer."""
         return int.from_bytes(self.take(size_bytes))
 
     def sized(self) -> bytes:
-        """The content of a TPM2B."""
+        """Reads the contents of a length-prefixed TPM2B."""
         return self.take(self.number(2))
 
     def rest(self) -> bytes:
-        """All that is left."""
+        """Reads all remaining bytes."""
         return self.take(len(self._data) - self._offset)
 
     def selection(self) -> dict[str, tuple[int, ...]]:
-        """A TPML_PCR_SELECTION, in its order. An unknown bank is named by its number. Raises StructureError."""
+        """Reads a TPML_PCR_SELECTION in order. Unknown banks are named by their hex ID. Raises StructureError."""
         banks = {}
         for _ in range(self.number(4)):
             number = self.number(2)
             bank = _HASH_NAMES.get(number) or hex(number)
             if bank in banks:
-                raise StructureError(f"the bank {bank} is selected twice")
+                raise StructureError(f"PCR bank {bank} is selected twice")
             bits = int.from_bytes(self.take(self.number(1)), "little")
             banks[bank] = tuple(pcr for pcr in range(bits.bit_length()) if bits >> pcr & 1)
         return banks
 
     def end(self) -> None:
-        """Checks that nothing is left. Raises StructureError."""
+        """Raises StructureError if any unread data remains."""
         if self._offset != len(self._data):
-            raise StructureError("a TPM structure is followed by other data")
+            raise StructureError("unexpected trailing data after TPM structure")
 
 
-def sized(data: bytes) -> bytes:
-    """The data as a TPM2B."""
+def pack_tpm2b(data: bytes) -> bytes:
+    """Encodes data as a length-prefixed TPM2B."""
     return len(data).to_bytes(2) + data
 
 
-def words(*numbers: int) -> bytes:
-    """The numbers, with 16 bits each."""
+def pack_uint16(*numbers: int) -> bytes:
+    """Encodes numbers as big-endian 16-bit integers."""
     return b"".join(number.to_bytes(2) for number in numbers)
 
 
-def packed_selection(selection: Selection) -> bytes:
-    """The selection as a TPML_PCR_SELECTION. Raises StructureError for an unknown bank or PCR."""
+def pack_pcr_selection(selection: Selection) -> bytes:
+    """Encodes a TPML_PCR_SELECTION. Raises StructureError for an unknown bank or PCR."""
     packed = len(selection).to_bytes(4)
     for bank, numbers in selection.items():
         pcrs = set(numbers)
         if bank not in HASH_IDS or not pcrs.issubset(range(24)):
-            raise StructureError(f"a TPM has the PCRs 0 to 23 in the banks {', '.join(HASH_IDS)}")
+            raise StructureError(
+                f"invalid PCR selection: expected PCRs 0 to 23 in the banks {', '.join(HASH_IDS)}"
+            )
         bits = sum(1 << pcr for pcr in pcrs)
-        packed += words(HASH_IDS[bank]) + b"\3" + bits.to_bytes(3, "little")
+        packed += pack_uint16(HASH_IDS[bank]) + b"\3" + bits.to_bytes(3, "little")
     return packed
 
 
-def packed_point(key: ec.EllipticCurvePublicKey) -> bytes:
-    """The key as a TPMS_ECC_POINT."""
+def pack_ecc_point(key: ec.EllipticCurvePublicKey) -> bytes:
+    """Encodes a public key as a TPMS_ECC_POINT."""
     numbers, size_bytes = key.public_numbers(), (key.key_size + 7) // 8
-    return sized(numbers.x.to_bytes(size_bytes)) + sized(numbers.y.to_bytes(size_bytes))
+    return pack_tpm2b(numbers.x.to_bytes(size_bytes)) + pack_tpm2b(numbers.y.to_bytes(size_bytes))
 
 
 @dataclass(frozen=True)
 class Public:
-    """A public key with its attributes. They are mere claims until a TPM has vouched for `name`.
+    """A TPM public key and its attributes. The attributes are untrusted until a TPM has certified `name`.
 
-    `data` is the TPMT_PUBLIC. `aes_bits` is 0 unless the key protects other keys.
+    `data` is the raw TPMT_PUBLIC. `aes_bits` is 0 unless this is a storage key.
     """
 
     data: bytes
@@ -146,33 +148,35 @@ class Public:
     aes_bits: int
 
     def __hash__(self) -> int:
-        """Keys themselves have no hash."""
+        """Hashes the raw data, because `cryptography` key objects are not hashable."""
         return hash(self.data)
 
     @classmethod
     def parse(cls, data: bytes) -> Self:
-        """Reads a TPMT_PUBLIC of RSA 2048, P-256 or P-384. Raises StructureError."""
+        """Parses the TPMT_PUBLIC of an RSA 2048, P-256 or P-384 key. Raises StructureError."""
         reader = Reader(data)
         algorithm, hash_name = reader.number(2), _HASH_NAMES.get(reader.number(2), "")
         if algorithm not in (RSA, ECC) or hash_name not in ("sha256", "sha384"):
             raise StructureError("the key is not an RSA or ECC key with SHA-256 or SHA-384")
         attributes = reader.number(4)
-        reader.sized()  # the policy
+        reader.sized()  # Skip the policy.
         aes_bits = 0
         if (cipher := reader.number(2)) != NULL:
             aes_bits = reader.number(2)
             if (cipher, reader.number(2)) != (AES, CFB) or aes_bits not in (128, 256):
                 raise StructureError("the key's cipher is not AES-128 or AES-256 in CFB mode")
         if reader.number(2) != NULL:
-            reader.take(2)  # the scheme's hash
-        key = _rsa_key(reader) if algorithm == RSA else _ecc_key(reader)
+            reader.take(2)  # Skip the scheme's hash algorithm.
+        key = _read_rsa_key(reader) if algorithm == RSA else _read_ecc_key(reader)
         reader.end()
         return cls(data, key, attributes, hash_name, aes_bits)
 
     @property
     def name(self) -> bytes:
-        """What a TPM calls the key: a digest of key and attributes (Part 1, "Names")."""
-        return words(HASH_IDS[self.hash_name]) + hashlib.new(self.hash_name, self.data).digest()
+        """The key's TPM name, which is a digest of the key and its attributes (Part 1, "Names")."""
+        return (
+            pack_uint16(HASH_IDS[self.hash_name]) + hashlib.new(self.hash_name, self.data).digest()
+        )
 
     @property
     def fingerprint(self) -> str:
@@ -182,10 +186,10 @@ class Public:
 
     @property
     def p256_key(self) -> ec.EllipticCurvePublicKey:
-        """The key. Raises StructureError unless it is on P-256."""
+        """The public key. Raises StructureError unless it is a P-256 key."""
         if isinstance(self.key, ec.EllipticCurvePublicKey) and self.key.key_size == 256:
             return self.key
-        raise StructureError("the key is not on the curve P-256")
+        raise StructureError("the key is not a P-256 key")
 
     @property
     def point(self) -> bytes:
@@ -193,44 +197,46 @@ class Public:
         return self.p256_key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
 
     def checked(self, kind: KeyKind) -> Self:
-        """Returns itself. Raises StructureError if the key can leave its TPM, or is of another kind."""
-        what = f"{kind.name.lower()} key"
+        """Returns `self`. Raises StructureError if the key can exist outside its TPM or is of a different kind."""
+        description = f"{kind.name.lower()} key"
         if self.attributes & int(FIXED) != FIXED:
-            raise StructureError(f"the {what} can exist outside its TPM")
-        fits = self.aes_bits > 0 if kind is KeyKind.ENDORSEMENT else self.key.key_size == 256
-        if self.attributes & int(_USES) != kind.value or not fits:
-            raise StructureError(f"the {what} has the attributes or the size of another kind")
+            raise StructureError(f"the {description} is not bound to its TPM")
+        has_valid_size = (
+            self.aes_bits > 0 if kind is KeyKind.ENDORSEMENT else self.key.key_size == 256
+        )
+        if self.attributes & int(_USES) != kind.value or not has_valid_size:
+            raise StructureError(f"the {description} has the wrong usage attributes or key size")
         return self
 
 
-def _rsa_key(reader: Reader) -> rsa.RSAPublicKey:
+def _read_rsa_key(reader: Reader) -> rsa.RSAPublicKey:
     bits, exponent, modulus = reader.number(2), reader.number(4), int.from_bytes(reader.sized())
     if (bits, modulus.bit_length(), modulus % 2) != (2048, 2048, 1) or exponent not in (0, 65537):
-        raise StructureError("the key is not an RSA key of 2048 bits with the exponent 65537")
+        raise StructureError("unsupported RSA key: expected 2048 bits and exponent 65537")
     return rsa.RSAPublicNumbers(65537, modulus).public_key()
 
 
-def _ecc_key(reader: Reader) -> ec.EllipticCurvePublicKey:
+def _read_ecc_key(reader: Reader) -> ec.EllipticCurvePublicKey:
     curve, derivation = _CURVES.get(reader.number(2)), reader.number(2)
     if curve is None or derivation != NULL:
-        raise StructureError("the key is not a plain key on P-256 or P-384")
+        raise StructureError("unsupported ECC key: expected P-256 or P-384 without a KDF")
     x, y = (reader.sized().rjust(curve.key_size // 8, b"\0") for _ in range(2))
     try:
         return ec.EllipticCurvePublicKey.from_encoded_point(curve, b"\4" + x + y)
     except ValueError as error:
-        raise StructureError("the key is not a point of its curve") from error
+        raise StructureError("the public key is not a point on its curve") from error
 
 
 class Counters(NamedTuple):
-    """For one attestation key they only grow, compared in this order. The clock alone can step back."""
+    """TPM clock counters. The tuple never decreases for one attestation key, although `clock_ms` alone can."""
 
     reset: int
     restart: int
     clock_ms: int
 
 
-class Signed(NamedTuple):
-    """A TPMS_ATTEST, and the attestation key's TPMT_SIGNATURE of it."""
+class SignedAttest(NamedTuple):
+    """A TPMS_ATTEST and the attestation key's TPMT_SIGNATURE over it."""
 
     attest: bytes
     signature: bytes
@@ -238,9 +244,10 @@ class Signed(NamedTuple):
 
 @dataclass(frozen=True)
 class Attest:
-    """What a TPM has stated. `certified_name` is empty in a quote; `selection` and `digest` in a certification.
+    """A parsed TPMS_ATTEST. A certification sets `certified_name`; a quote sets `selection` and `digest`.
 
-    `digest` is the SHA-256 of the selected PCRs. Check `selection` first: an inactive bank has no PCRs in it.
+    `digest` is the SHA-256 of the selected PCRs. Check `selection` before using it, because the TPM silently omits the
+    PCRs of an inactive bank.
     """
 
     type: int
@@ -254,7 +261,7 @@ class Attest:
 
 
 def der_signature(signature: bytes) -> bytes:
-    """A TPMT_SIGNATURE in DER. Raises StructureError unless it is ECDSA with SHA-256."""
+    """Converts a TPMT_SIGNATURE to DER. Raises StructureError unless it is ECDSA with SHA-256."""
     reader = Reader(signature)
     if (reader.number(2), reader.number(2)) != (ECDSA, HASH_IDS["sha256"]):
         raise StructureError("the signature is not ECDSA with SHA-256")
@@ -263,20 +270,20 @@ def der_signature(signature: bytes) -> bytes:
     return encode_dss_signature(r, s)
 
 
-def verified_attest(attestation_key: Public, attest: bytes, signature: bytes) -> Attest:
-    """Reads a quote or a certification. Raises StructureError unless the key's TPM has made it.
+def verify_attest(attestation_key: Public, attest: bytes, signature: bytes) -> Attest:
+    """Verifies and parses a quote or certification. Raises StructureError unless the key's TPM generated it.
 
-    The caller has checked the kind of the key, and compares `extra_data` with its nonce.
+    The caller must check the key's kind, and compare `extra_data` with its nonce.
     """
     try:
         attestation_key.p256_key.verify(der_signature(signature), attest, ec.ECDSA(hashes.SHA256()))
     except InvalidSignature as error:
-        raise StructureError("the signature is not that of the attestation key") from error
+        raise StructureError("the signature does not match the attestation key") from error
     reader = Reader(attest)
     magic, kind = reader.take(4), reader.number(2)
     if magic != _GENERATED or kind not in (CERTIFICATION, QUOTE):
-        raise StructureError("the signed data are not a TPM's quote or certification")
-    reader.sized()  # the signer's qualified name
+        raise StructureError("the signed data is not a TPM quote or certification")
+    reader.sized()  # Skip the signer's qualified name.
     extra_data, clock_ms = reader.sized(), reader.number(8)
     counters = Counters(reader.number(4), reader.number(4), clock_ms)
     safe, firmware = bool(reader.number(1)), reader.number(8)
@@ -284,6 +291,6 @@ def verified_attest(attestation_key: Public, attest: bytes, signature: bytes) ->
         name, selection, digest = b"", reader.selection(), reader.sized()
     else:
         name, selection, digest = reader.sized(), {}, b""
-        reader.sized()  # the qualified name
+        reader.sized()  # Skip the qualified name.
     reader.end()
     return Attest(kind, extra_data, counters, safe, firmware, name, selection, digest)

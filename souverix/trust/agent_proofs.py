@@ -23,38 +23,38 @@ WIPED_TAG = b"souverix.wiped.v1\0"
 STATEMENT_TAG = b"souverix.attestation.v1\0"
 ENCRYPTION_KEY_TAG = b"souverix.encryption-key.v1\0"
 
-#: Kinds of frames that take effect in the log, or are parts of such. Behind a relay, the agent signs them.
+#: Frame kinds that cause writes to the event log, and their fragments. The agent signs these when behind a relay.
 SIGNED_KINDS = frozenset(
     {"report", "replay_chunk", "result", "attestation", "leave_request", "fragment"}
 )
 
-#: Most reports in a batch that a relay stores: as many as an agent sends without an acknowledgement.
+#: Maximum reports per batch that a relay stores. Equal to the agent's limit on unacknowledged reports.
 MAX_CUSTODY_REPORTS = 64
 
 #: Length of raw Ed25519 public keys (RFC 8032).
 PUBLIC_KEY_BYTES = 32
 
-#: Length of the registers of an attestation statement, and of the digests that extend them (SHA-256).
+#: Length of attestation register values and of the digests that extend them (SHA-256).
 DIGEST_BYTES = 32
 
-#: The signature scheme of attestation statements: Ed25519, with a key in the agent's state directory.
+#: The software attestation scheme: Ed25519, with a key stored in the agent's state directory.
 SOFTWARE_SCHEME = "ed25519"
 
-#: The scheme of statements that a TPM signs: a quote, with the SHA-256 of the same message as qualifying data.
+#: The TPM attestation scheme: a quote whose qualifying data is the SHA-256 of the statement message.
 QUOTE_SCHEME = "tpm2-quote"
 
-#: The PCRs of a quote, in the SHA-256 bank: those of the firmware and of GRUB. Higher ones change while Linux runs.
+#: The quoted SHA-256 PCRs, which cover the firmware and GRUB. Higher PCRs change while Linux is running.
 QUOTED_PCRS = tuple(range(10))
 
-#: Largest boot log: half a frame. Most have less than 100 KiB.
+#: Maximum boot log size, which is half a frame. Most logs are smaller than 100 KiB.
 MAX_BOOT_LOG_BYTES = 512 * 1024
 
-#: The digest that an agent attests for the configuration of a component that it cannot inspect.
+#: The configuration digest that an agent attests for a component that it cannot inspect.
 NOT_INSPECTED = b"\xff" * DIGEST_BYTES
 
 
 class Attester(NamedTuple):
-    """The author of an attestation statement: the agent of a node, in one run, connected to one controller."""
+    """Identifies the author of an attestation statement: one run of a node's agent, connected to one controller."""
 
     controller: str
     node: str
@@ -63,17 +63,22 @@ class Attester(NamedTuple):
 
 
 def proof_message(controller: str, node: str, source: str, run: str, nonce: bytes) -> bytes:
-    """Returns the message that an agent signs to prove that it holds the node's key.
+    """Builds the message that an agent signs to prove possession of the node's key.
 
-    It names the controller, so that nobody in between can use the proof at another controller.
+    Args:
+        controller: The controller ID. Prevents an intermediary from replaying the proof to another controller.
+        node: The node ID.
+        source: The ID of the agent's report sequence.
+        run: The ID of the current agent run.
+        nonce: The controller's challenge.
     """
-    return PROOF_TAG + _parts(controller, node, source, run) + nonce
+    return PROOF_TAG + _encode_parts(controller, node, source, run) + nonce
 
 
 def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
-    """Returns what an agent that asks for seals appends to the proof message, so that no relay can change it."""
+    """Encodes the fields that an agent requesting sealed frames also signs, so that a relay cannot alter them."""
     binding, key = proof.voucher, proof.encryption_key
-    return _parts(
+    return _encode_parts(
         binding.certificate, binding.signature, key.public_key, key.signature, *key.certificates
     )
 
@@ -81,21 +86,21 @@ def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
 def key_binding_message(
     controller: str, node: str, source: str, run: str, public_key: bytes, nonce: bytes
 ) -> bytes:
-    """Returns the message that the key of the node's certificate signs to bind the agent's key to the certificate.
+    """Builds the message that binds the agent's `public_key` to the node certificate, whose key signs it.
 
-    The signature is valid only for this controller and this handshake.
+    The other arguments are the same as for `proof_message`, and restrict the signature to one controller and handshake.
     """
-    return KEY_BINDING_TAG + _parts(controller, node, source, run, public_key) + nonce
+    return KEY_BINDING_TAG + _encode_parts(controller, node, source, run, public_key) + nonce
 
 
 def encryption_key_message(node: str, public_key: bytes) -> bytes:
-    """Returns the message that the key of the node's certificate signs to confirm the node's key for secret values."""
-    return ENCRYPTION_KEY_TAG + _parts(node, public_key)
+    """Builds the message that the node certificate's key signs to endorse the node's secret encryption key."""
+    return ENCRYPTION_KEY_TAG + _encode_parts(node, public_key)
 
 
 def chain_start(node: str, source: str, first: int) -> bytes:
-    """Returns h_0 of a replay that begins with the report numbered `first`."""
-    return hashlib.sha256(CHAIN_TAG + _parts(node, source, str(first))).digest()
+    """Returns the initial hash chain value h_0 for a replay that starts at report number `first`."""
+    return hashlib.sha256(CHAIN_TAG + _encode_parts(node, source, str(first))).digest()
 
 
 def chain_next(head: bytes, report: bytes) -> bytes:
@@ -104,31 +109,41 @@ def chain_next(head: bytes, report: bytes) -> bytes:
 
 
 def end_message(token: bytes, last: int, remaining: int, head: bytes) -> bytes:
-    """Returns the message that an agent signs to end a replay: token, last report, rest, end of the hash chain."""
-    return END_TAG + _parts(token, str(last), str(remaining)) + head
+    """Builds the message that an agent signs to complete a replay.
+
+    Args:
+        token: The session token.
+        last: The number of the last replayed report.
+        remaining: The number of reports still in the backlog.
+        head: The final hash chain value.
+    """
+    return END_TAG + _encode_parts(token, str(last), str(remaining)) + head
 
 
 def custody_message(last: int, head: bytes) -> bytes:
-    """Returns the message that an agent signs when a relay stores its reports: the last one's number and the end of the
-    hash chain, which begins with node, source and first number.
+    """Builds the message that an agent signs when a relay takes custody of its reports.
+
+    `last` is the last report's number. `head` is the final hash chain value, which also covers the node, the source and
+    the first report's number.
     """
-    return CUSTODY_TAG + _parts(str(last)) + head
+    return CUSTODY_TAG + _encode_parts(str(last)) + head
 
 
 def signed_frame_message(token: bytes, number: int, frame: bytes) -> bytes:
-    """Returns the message that an agent signs for a frame sent through a relay: session token, number of the signed
-    frame in this session, and the serialised frame.
+    """Builds the message that an agent signs for a frame that is sent through a relay.
+
+    `token` is the session token, and `number` counts the signed frames within the session.
     """
-    return SIGNED_FRAME_TAG + _parts(token, str(number)) + frame
+    return SIGNED_FRAME_TAG + _encode_parts(token, str(number)) + frame
 
 
 def wiped_message(order: str, *, data_wiped: bool) -> bytes:
-    """Returns the message that the key of the node's certificate signs to confirm a wipe. The order names the node."""
-    return WIPED_TAG + _parts(order, str(int(data_wiped)))
+    """Builds the message that the node certificate's key signs to confirm a wipe. `order` identifies the node."""
+    return WIPED_TAG + _encode_parts(order, str(int(data_wiped)))
 
 
 def statement_message(statement: nodelink_pb2.AttestationStatement, attester: Attester) -> bytes:
-    """Returns the message that is signed for an attestation statement, whose signature is not part of it."""
+    """Builds the message to sign for an attestation statement. It excludes the statement's signature field."""
     time = f"{statement.time.seconds}.{statement.time.nanos}"
     parts: list[str | bytes] = [*attester, statement.scheme]
     parts += [statement.public_key, statement.nonce, time]
@@ -136,28 +151,30 @@ def statement_message(statement: nodelink_pb2.AttestationStatement, attester: At
         parts += [register.name, register.value, str(len(register.events))]
         parts += [event.name for event in register.events]
     if statement.scheme == QUOTE_SCHEME:
-        parts.append(_boot_log_parts(statement.quote))
-    return STATEMENT_TAG + _parts(*parts)
+        parts.append(_encode_boot_log(statement.quote))
+    return STATEMENT_TAG + _encode_parts(*parts)
 
 
 def boot_digest(quote: nodelink_pb2.TpmQuote, pcr_digest: bytes) -> bytes:
-    """Returns what identifies a boot log, or its absence, together with the quoted PCR values."""
-    return hashlib.sha256(_boot_log_parts(quote) + pcr_digest).digest()
+    """Returns a digest that covers the boot log (or its absence) and the quoted PCR values."""
+    return hashlib.sha256(_encode_boot_log(quote) + pcr_digest).digest()
 
 
-def _boot_log_parts(quote: nodelink_pb2.TpmQuote) -> bytes:
-    return _parts(quote.boot_log_digest, quote.boot_log_error, str(int(quote.is_boot_log_missing)))
+def _encode_boot_log(quote: nodelink_pb2.TpmQuote) -> bytes:
+    return _encode_parts(
+        quote.boot_log_digest, quote.boot_log_error, str(int(quote.is_boot_log_missing))
+    )
 
 
-def extended(digests: Iterable[bytes]) -> bytes:
-    """Returns the value of a register that was extended by these digests, in order, like a PCR of a TPM."""
+def extend_register(digests: Iterable[bytes]) -> bytes:
+    """Computes a register value by extending it with each digest in order, like a TPM PCR."""
     value = bytes(DIGEST_BYTES)
     for digest in digests:
         value = hashlib.sha256(value + digest).digest()
     return value
 
 
-def _parts(*values: str | bytes) -> bytes:
-    """Each value with its length in front, so that there is only one way to read them."""
+def _encode_parts(*values: str | bytes) -> bytes:
+    """Concatenates values with length prefixes, so that the encoding is unambiguous."""
     raw = (value.encode() if isinstance(value, str) else value for value in values)
-    return b"".join(len(each).to_bytes(4, "big") + each for each in raw)
+    return b"".join(len(part).to_bytes(4, "big") + part for part in raw)

@@ -1,7 +1,7 @@
-"""A certificate authority: makes a root, authorities below it, and leaf certificates from requests.
+"""A certificate authority (CA) that issues root, intermediate and leaf certificates.
 
-A requester signs its request (PKCS #10), which proves that it has the private key. Only the public key is taken from
-the request. The caller decides for whom the certificate is, and how long it is valid.
+A certificate signing request (CSR, PKCS #10) proves possession of the private key. Only the public key is taken from
+the CSR; the caller determines the certificate's identity and lifetime.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ from souverix.trust.identity import (
 from souverix.trust.keys import NamedKey, TlsKey, is_tls_key
 from souverix.trust.lineage import lineage_name, lineage_of, renewed_not_before
 
-#: Certificates are valid from a little before they were made, because the clocks of those who check them differ.
+#: Certificates are backdated by this much to tolerate clock skew.
 BACKDATED = timedelta(minutes=5)
 
-#: Default lifetimes of certificates.
+#: Default certificate lifetimes.
 ROOT_LIFETIME = timedelta(days=20 * 365)
-AUTHORITY_LIFETIME = timedelta(days=3 * 365)
+CA_LIFETIME = timedelta(days=3 * 365)
 LEAF_LIFETIMES = {
     Kind.CONTROLLER: timedelta(days=7),
     Kind.NODE: timedelta(hours=24),
@@ -59,35 +59,34 @@ LEAF_LIFETIMES = {
     Kind.USER: timedelta(days=7),
 }
 
-#: Longest lifetime of a leaf. Revocation depends on short lifetimes.
+#: Maximum leaf certificate lifetime. Revocation relies on short lifetimes.
 MAX_LEAF_LIFETIME = timedelta(days=400)
 
-#: Fraction of its lifetime after which a leaf may be renewed. Early enough before it expires, but not all the time.
+#: The fraction of its lifetime after which a leaf certificate becomes eligible for renewal.
 RENEWABLE_AT = 1 / 3
 
 #: Fraction of its lifetime after which a leaf is renewed. The remaining third leaves time for retries.
 RENEWED_AT = 2 / 3
 
-#: A renewal is overdue when less than this share of the lifetime is left: half of the last third, in which the renewal
-#: is attempted.
+#: Renewal is overdue when less than this fraction of the lifetime remains, which is halfway through the retry period.
 NOTICE_SHARE = 1 / 6
 
-#: Longest request that is read, in bytes; ours have about 400.
+#: Maximum CSR size. A Souverix CSR is about 400 bytes.
 MAX_REQUEST_BYTES = MAX_CERTIFICATE_BYTES
 
-#: Most DNS names, and most IP addresses, of a server.
+#: Maximum number of DNS names, and separately of IP addresses, in a server certificate.
 MAX_SERVER_NAMES = 32
 
-#: Extensions that other programs must understand, or refuse the certificate.
+#: Extensions that are marked critical.
 _CRITICAL = (x509.BasicConstraints, x509.KeyUsage, x509.NameConstraints)
 
-#: Longest common name (X.520). It is for people, and for tools that show nothing else.
+#: Maximum common name length (X.520). The common name is used only for display.
 _MAX_COMMON_NAME = 64
 
 
 @dataclass(frozen=True, slots=True)
 class ServerNames:
-    """Additional names under which a server can be dialled: DNS names and IP addresses."""
+    """Additional DNS names and IP addresses for a server certificate."""
 
     dns: Sequence[str] = ()
     ip: Sequence[str] = ()
@@ -95,29 +94,29 @@ class ServerNames:
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """An authority that can issue certificates. `certificates` is its chain, from its own up to the root."""
+    """A CA with its private key. `certificates` is the chain from the CA's own certificate to the root."""
 
     key: TlsKey = field(repr=False)
     certificates: tuple[x509.Certificate, ...]
 
     @property
     def identity(self) -> Identity:
-        """The identity of the authority."""
+        """The CA's identity."""
         return identity_of(self.certificates[0])
 
     @property
     def certificate(self) -> x509.Certificate:
-        """Its own certificate."""
+        """The CA's own certificate."""
         return self.certificates[0]
 
     @property
     def path(self) -> tuple[str, ...]:
-        """The domains from the root's down to its own."""
+        """The domain path from the root domain to the CA's domain."""
         return path_of(self.certificates)
 
     @property
     def intermediates(self) -> tuple[x509.Certificate, ...]:
-        """The certificates that a leaf issued here is presented with: all except the root."""
+        """The chain to present with a leaf certificate from this CA, which excludes the root."""
         return self.certificates[:-1]
 
     @classmethod
@@ -128,11 +127,19 @@ class Authority:
         roots: Sequence[x509.Certificate],
         at: datetime,
     ) -> Authority:
-        """Makes an authority from its key and its certificates, its own first. Raises `CertificateRefused`."""
+        """Verifies a CA's chain and key, and returns the CA. Raises `CertificateRefused`.
+
+        Args:
+            key: The CA's private key.
+            certificates: The CA's certificate, followed by its issuers.
+            roots: The trusted root certificates.
+            at: The time at which the chain must be valid.
+        """
         chain = verify_authorities(certificates, roots, at)
         if key.public_key() != chain[0].public_key():
             raise CertificateRefused(
-                Reason.KEY_UNSUPPORTED, f"the key is not that of {identity_of(chain[0])}"
+                Reason.KEY_UNSUPPORTED,
+                f"the private key does not match the certificate of {identity_of(chain[0])}",
             )
         return cls(key, chain)
 
@@ -147,38 +154,46 @@ class Authority:
         servers: ServerNames | None = None,
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
-        """Issues a leaf certificate of this domain for a key. Raises `NameInvalid`, `CertificateRefused`.
+        """Issues a leaf certificate in this CA's domain. Raises `NameInvalid`, `CertificateRefused`.
 
-        Controllers and relays also get server names: both the name for serving nodes, and the controller also the name
-        of its domain. A leaf never outlives its authority.
+        Controller and relay certificates always include the DNS name that nodes connect to. Controller certificates
+        also include the domain's DNS name.
 
-        `renewed_from` is the certificate whose key signed the request. The new leaf is valid from the start of that
-        certificate's own lifetime (see `souverix.trust.lineage`).
+        Args:
+            public_key: The subject's P-256 public key.
+            kind: The subject's kind.
+            name: The subject's name.
+            at: The issue time.
+            life: The lifetime, capped at the CA's expiry. The default depends on `kind`.
+            servers: Additional server names, for controllers and relays only.
+            renewed_from: The certificate whose key signed the renewal request. The new certificate is backdated to the
+                start of that certificate's lifetime (see `souverix.trust.lineage`).
         """
         if kind is Kind.AUTHORITY:
-            raise NameInvalid("an authority is not a leaf: use issue_authority")
-        own = self.identity
-        identity = Identity(own.trust_domain, own.domain, kind, name)
+            raise NameInvalid("cannot issue a CA certificate as a leaf certificate")
+        issuer = self.identity
+        identity = Identity(issuer.trust_domain, issuer.domain, kind, name)
         life = life or LEAF_LIFETIMES[kind]
         if not timedelta(0) < life <= MAX_LEAF_LIFETIME:
             raise CertificateRefused(
                 Reason.OUT_OF_SCOPE,
-                f"a leaf lives at most {MAX_LEAF_LIFETIME.days} days, not {life}",
+                f"invalid certificate lifetime {life}: must be positive and at most "
+                f"{MAX_LEAF_LIFETIME.days} days",
             )
-        serving = kind in (Kind.CONTROLLER, Kind.RELAY)
-        if servers is not None and not serving:
-            raise NameInvalid(f"a {kind} serves nobody and has no server names")
-        names = self._server_names(kind, servers or ServerNames()) if serving else []
-        usages = [ExtendedKeyUsageOID.SERVER_AUTH] if serving else []
+        is_server = kind in (Kind.CONTROLLER, Kind.RELAY)
+        if servers is not None and not is_server:
+            raise NameInvalid(f"a {kind} certificate cannot have server names")
+        names = self._server_names(kind, servers or ServerNames()) if is_server else []
+        usages = [ExtendedKeyUsageOID.SERVER_AUTH] if is_server else []
         usages.append(ExtendedKeyUsageOID.CLIENT_AUTH)
         extensions = [x509.BasicConstraints(False, None), x509.ExtendedKeyUsage(usages)]
-        life_begins = begins = at - BACKDATED
+        lifetime_start = not_before = at - BACKDATED
         if renewed_from is not None:
-            begins = renewed_not_before(renewed_from, life_begins)
-            names.append(lineage_name(renewed_from, life_begins))
-        valid = (begins, self._end(at, life))
-        return _signed(
-            self.key, self.certificate.subject, identity, public_key, valid, extensions, names
+            not_before = renewed_not_before(renewed_from, lifetime_start)
+            names.append(lineage_name(renewed_from, lifetime_start))
+        validity = (not_before, self._end(at, life))
+        return _sign_certificate(
+            self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
 
     def issue_authority(
@@ -187,43 +202,57 @@ class Authority:
         domain: str,
         at: datetime,
         *,
-        life: timedelta = AUTHORITY_LIFETIME,
+        life: timedelta = CA_LIFETIME,
         permit_dns: Sequence[str] = (),
         may_delegate: bool = True,
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
-        """Issues the certificate of the authority of a domain below this one.
+        """Issues an intermediate CA certificate. Raises `NameInvalid`, `CertificateRefused`.
 
-        A root also issues that of its own domain. The new authority may name servers only below the domain's own DNS
-        name and below `permit_dns`. Without `may_delegate` it can have no authorities below it. `renewed_from` is an
-        earlier certificate for the same key. Raises `NameInvalid`, `CertificateRefused`.
+        Args:
+            public_key: The new CA's P-256 public key.
+            domain: A subdomain of this CA's domain. A root CA may also specify its own domain.
+            at: The issue time.
+            life: The lifetime, capped at this CA's expiry.
+            permit_dns: DNS subtrees that the new CA may issue server names in, besides its domain's DNS name.
+            may_delegate: Whether the new CA may issue further CA certificates.
+            renewed_from: An earlier certificate for the same key.
         """
-        own = self.identity
-        identity = authority_of(own.trust_domain, domain)
-        if domain in self.path and not (own.is_root and domain == own.domain):
-            raise NameInvalid(f"{domain} is {' > '.join(self.path)} itself, not below it")
+        issuer = self.identity
+        identity = authority_of(issuer.trust_domain, domain)
+        if domain in self.path and not (issuer.is_root and domain == issuer.domain):
+            raise NameInvalid(
+                f"cannot issue a CA certificate for {domain}: the domain is already in the issuer's path "
+                f"({' > '.join(self.path)})"
+            )
         if isinstance(self.key, NamedKey) and public_key == self.key.public_key():
             raise CertificateRefused(
                 Reason.KEY_UNSUPPORTED,
-                f"this is the key of {own}: name another object in the PKCS#11 URI",
+                f"the key already belongs to {issuer}; specify a different object in the PKCS#11 URI",
             )
-        path = self.path if domain == own.domain else (*self.path, domain)
-        permitted = [dns_name_of(path, own.trust_domain), *map(checked_dns_name, permit_dns)]
-        self._check_permitted(permitted)
+        path = self.path if domain == issuer.domain else (*self.path, domain)
+        permitted_names = [
+            dns_name_of(path, issuer.trust_domain),
+            *map(checked_dns_name, permit_dns),
+        ]
+        self._check_permitted(permitted_names)
         extensions = [
             x509.BasicConstraints(True, None if may_delegate else 0),
-            x509.NameConstraints([x509.DNSName(name) for name in permitted], None),
+            x509.NameConstraints([x509.DNSName(name) for name in permitted_names], None),
         ]
         names = [] if renewed_from is None else [lineage_name(renewed_from, at - BACKDATED)]
-        valid = (at - BACKDATED, self._end(at, life))
-        return _signed(
-            self.key, self.certificate.subject, identity, public_key, valid, extensions, names
+        validity = (at - BACKDATED, self._end(at, life))
+        return _sign_certificate(
+            self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
 
     def issue_successor(
         self, public_key: object, like: x509.Certificate, at: datetime
     ) -> x509.Certificate:
-        """Issues an authority's certificate with the domain and limits of another. Raises like `issue_authority`."""
+        """Issues a CA certificate with the same domain and constraints as `like`.
+
+        Raises `NameInvalid`, `CertificateRefused`.
+        """
         constraints = extension_of(like, x509.BasicConstraints)
         return self.issue_authority(
             public_key,
@@ -235,18 +264,21 @@ class Authority:
         )
 
     def _end(self, at: datetime, life: timedelta) -> datetime:
-        """When a certificate of this lifetime expires, which is issued at `at`. Raises `CertificateRefused`."""
+        """Returns the expiry for a certificate issued at `at`, capped at the CA's own. Raises `CertificateRefused`."""
         check_time(self.certificate, at)
         return min(at + life, self.certificate.not_valid_after_utc)
 
     def _server_names(self, kind: Kind, servers: ServerNames) -> list[x509.GeneralName]:
-        own = self.identity
-        name = dns_name_of(self.path, own.trust_domain)
+        issuer = self.identity
+        name = dns_name_of(self.path, issuer.trust_domain)
         dns = [name] if kind is Kind.CONTROLLER else []
         dns.append(nodes_name_of(name))
         dns += [checked_dns_name(name) for name in servers.dns]
         if max(len(servers.dns), len(servers.ip)) > MAX_SERVER_NAMES:
-            raise NameInvalid(f"at most {MAX_SERVER_NAMES} names and addresses each")
+            raise NameInvalid(
+                f"too many server names: at most {MAX_SERVER_NAMES} DNS names and {MAX_SERVER_NAMES} IP "
+                "addresses are allowed"
+            )
         self._check_permitted(dns)
         try:
             addresses = [ipaddress.ip_address(address) for address in servers.ip]
@@ -258,27 +290,37 @@ class Authority:
         ]
 
     def _check_permitted(self, names: Sequence[str]) -> None:
-        for above in self.certificates:
-            permitted = permitted_dns_names(above)
+        for ca_certificate in self.certificates:
+            permitted_names = permitted_dns_names(ca_certificate)
             for name in names:
-                if permitted is not None and not is_permitted(name, permitted):
+                if permitted_names is not None and not is_permitted(name, permitted_names):
                     raise NameInvalid(
-                        f"{identity_of(above)} names servers below {', '.join(permitted)} only, and {name} is not; "
-                        "have its certificate made with that name permitted too"
+                        f"CA {identity_of(ca_certificate)} may issue server names only under "
+                        f"{', '.join(permitted_names)}, which excludes {name}; reissue the CA certificate "
+                        "with that name permitted"
                     )
 
 
 def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> Authority:
-    """Makes the root, a self-signed certificate in the root domain. Raises `NameInvalid`."""
+    """Creates a self-signed root CA. Raises `NameInvalid`.
+
+    Args:
+        key: The root CA's private key.
+        trust_domain: The federation's SPIFFE trust domain.
+        domain: The root domain's ID.
+        at: The issue time.
+    """
     check_trust_domain(trust_domain)
     identity = Identity(trust_domain, domain, Kind.AUTHORITY, ROOT_NAME)
-    valid = (at - BACKDATED, at + ROOT_LIFETIME)
+    validity = (at - BACKDATED, at + ROOT_LIFETIME)
     extensions = [x509.BasicConstraints(True, None)]
-    return Authority(key, (_signed(key, None, identity, key.public_key(), valid, extensions),))
+    return Authority(
+        key, (_sign_certificate(key, None, identity, key.public_key(), validity, extensions),)
+    )
 
 
-def new_request(key: TlsKey) -> bytes:
-    """A certificate request in DER. It proves that the requester has the key, and contains nothing else."""
+def new_csr(key: TlsKey) -> bytes:
+    """Creates a DER-encoded CSR that contains only the public key and proves possession of the private key."""
     return (
         x509.CertificateSigningRequestBuilder()
         .subject_name(x509.Name([]))
@@ -287,29 +329,32 @@ def new_request(key: TlsKey) -> bytes:
     )
 
 
-def requested_key(request: bytes) -> EllipticCurvePublicKey:
-    """The public key of a request in DER or PEM, whose sender has the private key. Raises `CertificateRefused`."""
+def verify_csr(request: bytes) -> EllipticCurvePublicKey:
+    """Verifies a DER or PEM CSR and returns its public key. Raises `CertificateRefused`."""
     if len(request) > MAX_REQUEST_BYTES:
         raise CertificateRefused(
             Reason.TOO_LARGE,
-            f"a request of {len(request)} bytes; at most {MAX_REQUEST_BYTES} are read",
+            f"the certificate request is too large ({len(request)} bytes, limit {MAX_REQUEST_BYTES})",
         )
     try:
         pem = is_pem(request)
-        read = x509.load_pem_x509_csr(request) if pem else x509.load_der_x509_csr(request)
-        key = _checked_key(read.public_key())
-        signed = read.is_signature_valid
+        csr = x509.load_pem_x509_csr(request) if pem else x509.load_der_x509_csr(request)
+        key = _checked_key(csr.public_key())
+        is_signature_valid = csr.is_signature_valid
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise CertificateRefused(Reason.MALFORMED, f"no certificate request: {error}") from error
-    if not signed:
         raise CertificateRefused(
-            Reason.KEY_UNSUPPORTED, "the request is not signed by the key that it is for"
+            Reason.MALFORMED, f"invalid certificate request: {error}"
+        ) from error
+    if not is_signature_valid:
+        raise CertificateRefused(
+            Reason.KEY_UNSUPPORTED,
+            "the certificate request's signature does not match its public key",
         )
     return key
 
 
 def issue_time(certificate: x509.Certificate) -> datetime:
-    """When a certificate was issued. Its lifetime counts from then, although it is valid earlier.
+    """Returns when a certificate was issued, which is later than its backdated `notBefore` time.
 
     Raises `CertificateRefused` if its lineage is malformed.
     """
@@ -317,21 +362,21 @@ def issue_time(certificate: x509.Certificate) -> datetime:
 
 
 def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> datetime:
-    """When a leaf must be renewed, or when `share` of its lifetime is over. Raises `CertificateRefused`."""
-    begins, ends = issue_time(certificate), certificate.not_valid_after_utc
-    return begins + (ends - begins) * share
+    """Returns when the fraction `share` of a certificate's lifetime has passed. Raises `CertificateRefused`."""
+    start, end = issue_time(certificate), certificate.not_valid_after_utc
+    return start + (end - start) * share
 
 
 def is_from_future(certificate: x509.Certificate, at: datetime) -> bool:
-    """Whether a leaf was made while a clock was ahead, and must be renewed. Raises `CertificateRefused`."""
+    """Returns whether a leaf was issued by a clock that was ahead, and needs renewal. Raises `CertificateRefused`."""
     return lineage_of(certificate).life_began > at
 
 
 def describe(certificate: x509.Certificate) -> dict[str, object]:
-    """The main properties of a certificate, by label, for people. Raises `CertificateRefused` if it has no identity."""
+    """Returns a certificate's main properties for display. Raises `CertificateRefused` if it has no identity."""
     identity = identity_of(certificate)
-    permitted = permitted_dns_names(certificate)
-    found: dict[str, object] = {
+    permitted_names = permitted_dns_names(certificate)
+    properties: dict[str, object] = {
         "identity": str(identity),
         "issuer": certificate.issuer.rfc4514_string(),
         "serial": f"{certificate.serial_number:x}",
@@ -339,40 +384,40 @@ def describe(certificate: x509.Certificate) -> dict[str, object]:
         "valid_until": certificate.not_valid_after_utc,
         "fingerprint": fingerprint(certificate),
     }
-    served = [*dns_names_of(certificate), *ip_addresses_of(certificate)]
-    if served:
-        found["serves"] = served
+    server_names = [*dns_names_of(certificate), *ip_addresses_of(certificate)]
+    if server_names:
+        properties["serves"] = server_names
     renewed_from = lineage_of(certificate).renewed_from
     if renewed_from:
-        found["renewed_from"] = [each.hex() for each in renewed_from]
-    if permitted is not None:
-        found["names_servers_below"] = list(permitted)
-    return found
+        properties["renewed_from"] = [ancestor.hex() for ancestor in renewed_from]
+    if permitted_names is not None:
+        properties["names_servers_below"] = list(permitted_names)
+    return properties
 
 
-def _signed(
+def _sign_certificate(
     key: TlsKey,
     issuer: x509.Name | None,
     identity: Identity,
     public_key: object,
-    valid: tuple[datetime, datetime],
+    validity: tuple[datetime, datetime],
     extensions: Iterable[x509.ExtensionType],
     names: Iterable[x509.GeneralName] = (),
 ) -> x509.Certificate:
-    """Makes a certificate, signed by `key`. Without `issuer` it is self-signed."""
-    owner, subject = _checked_key(public_key), _name_of(identity)
+    """Builds a certificate and signs it with `key`. If `issuer` is None, the certificate is self-signed."""
+    subject_key, subject = _checked_key(public_key), _name_of(identity)
     uri = x509.UniformResourceIdentifier(str(identity))
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer or subject)
-        .public_key(owner)
+        .public_key(subject_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(valid[0])
-        .not_valid_after(valid[1])
+        .not_valid_before(validity[0])
+        .not_valid_after(validity[1])
     )
     for extension in (
-        x509.SubjectKeyIdentifier.from_public_key(owner),
+        x509.SubjectKeyIdentifier.from_public_key(subject_key),
         x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()),
         x509.SubjectAlternativeName([uri, *names]),
         _usage(signs_certificates=identity.kind is Kind.AUTHORITY),

@@ -22,7 +22,7 @@ from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import SupplyTrust, read_signer
 from controller.fleet.supply.verification import Verification
-from souverix.trust.authority import Authority, new_request, new_root, requested_key
+from souverix.trust.authority import Authority, new_csr, new_root, verify_csr
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
 from souverix.trust.documents import sha256_digest
 from souverix.trust.errors import CertificateRefused
@@ -324,10 +324,10 @@ class _Requests(InProcess):
 
     def __init__(self) -> None:
         self._key = new_tls_key()
-        self.originals = [new_request(self._key)]
+        self.originals = [new_csr(self._key)]
 
     def crafted(self) -> Iterator[bytes]:
-        yield new_request(generate_private_key(SECP384R1()))
+        yield new_csr(generate_private_key(SECP384R1()))
         stranger = new_tls_key().public_key()
         encoded = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         own = self._key.public_key().public_bytes(*encoded)
@@ -342,13 +342,13 @@ class _Requests(InProcess):
 
     def take(self, data: bytes) -> str:
         try:
-            requested_key(data)
+            verify_csr(data)
         except CertificateRefused as error:
             return error.reason.value
         return "ACCEPTED"
 
     def is_genuine(self, original: bytes) -> bool:
-        return requested_key(original) == self._key.public_key()
+        return verify_csr(original) == self._key.public_key()
 
 
 envelopes, sboms, certificates, chains, requests = map(

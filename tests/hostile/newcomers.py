@@ -36,7 +36,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.trust.authority import new_request, requested_key
+from souverix.trust.authority import new_csr, verify_csr
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
@@ -92,7 +92,7 @@ class _Newcomers(InProcess):
         self._hosts = itertools.count(1)
         self._secrets = {name: hashlib.sha256(name.encode()).digest() for name in _TOKENS}
         thread.run(self._give_out())
-        self._request = new_request(new_tls_key())
+        self._request = new_csr(new_tls_key())
         self.originals: Sequence[bytes] = [
             self._asked("spent", "edge-7"),
             self._asked("open", "edge-8"),
@@ -133,7 +133,7 @@ class _Newcomers(InProcess):
         return asked.SerializeToString()
 
     def crafted(self) -> Iterator[bytes]:
-        another = new_request(new_tls_key())
+        another = new_csr(new_tls_key())
         yield self._asked("spent", "edge-7", another)
         yield self._asked("spent", "edge-9")
         yield self._asked("open", "edge-9")
@@ -207,7 +207,7 @@ class _Newcomers(InProcess):
     def is_genuine(self, original: bytes) -> bool:
         """Decides as the service does, but writes nothing, because an open token would be used up."""
         asked = Request.FromString(original)
-        key = requested_key(asked.request)
+        key = verify_csr(asked.request)
         newcomer = TokenApplicant(
             asked.node, tokens.parse_token(asked.token), public_key_hash(key), "here"
         )

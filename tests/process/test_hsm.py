@@ -20,7 +20,7 @@ from controller.features.enrollment.renewal import ISSUES_BURST
 from controller.pki.key_store import CA_ENTRY, KeyStore
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.trust import renewal
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import parse_der, to_der, verify_chain
 from souverix.trust.channels import ClientTls
 from souverix.trust.evidence.envelopes import read_envelope, signed_by
@@ -75,7 +75,7 @@ def store_of(federation: LocalFederation, domain: str) -> KeyStore:
 
 def renew(federation: LocalFederation, own: Credentials) -> bool:
     """Asks as an agent does. The answer must be a valid certificate, or the error of the PKCS#11 token."""
-    request = new_request(new_tls_key())
+    request = new_csr(new_tls_key())
     asked = renewal_pb2.RenewCertificateRequest(
         certificate=to_der(own.leaf), request=request, signature=renewal.sign(own.key, b"", request)
     )

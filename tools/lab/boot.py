@@ -23,10 +23,10 @@ from souverix.tpm.boot_log import (
     SHIM_VARIABLE,
     variable_data,
 )
-from souverix.tpm.connection import PASSWORD, connected
+from souverix.tpm.connection import PASSWORD, open_connection
 from souverix.tpm.efi_programs import authenticode_digest
 from souverix.tpm.errors import TpmError
-from souverix.tpm.structures import HASH_IDS, words
+from souverix.tpm.structures import HASH_IDS, pack_uint16
 from tools.lab.waiting import DEADLINE_S
 
 LOADERS, KERNEL = ("shimx64.efi", "grubx64.efi"), "vmlinuz-1"
@@ -130,15 +130,15 @@ def boot(tpm: Path, log_file: Path, events: Sequence[Event]) -> None:
 
     Other users of the TPM wait meanwhile. Raises TpmError and OSError.
     """
-    with connected(tpm, DEADLINE_S) as connection, socket.socket(socket.AF_UNIX) as control:
+    with open_connection(tpm, DEADLINE_S) as connection, socket.socket(socket.AF_UNIX) as control:
         control.settimeout(DEADLINE_S)
         control.connect(f"{tpm}.ctrl")
         control.sendall(_INIT)
         if control.recv(4) != bytes(4):
             raise OSError(f"the swtpm at {tpm} cannot be reset")
-        connection.call(_Command.STARTUP, (), words(0))
+        connection.call(_Command.STARTUP, (), pack_uint16(0))
         for each in events:
-            digests = (1).to_bytes(4) + words(_SHA256) + each.digest
+            digests = (1).to_bytes(4) + pack_uint16(_SHA256) + each.digest
             connection.call(_Command.PCR_EXTEND, [each.pcr], digests, [PASSWORD])
         log_file.write_bytes(log_of(events))
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from souverix.cli.renewal import follow_rotations
 from souverix.client import Client, Context, Refused
 from souverix.client.client import Unary
-from souverix.trust.authority import new_root, requested_key
+from souverix.trust.authority import new_root, verify_csr
 from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -57,7 +57,7 @@ class Operator:
         """Signs the new authority of the root's domain."""
         request = wait_until(lambda: self.status(domain).request, "the controller's request")
         like = parse_der(self.status(domain).certificates[0])
-        signed = self.root.issue_successor(requested_key(request), like, datetime.now(UTC))
+        signed = self.root.issue_successor(verify_csr(request), like, datetime.now(UTC))
         self.call(rotation_pb2.SignRotationRequest(domain=domain, certificate=to_der(signed)))
 
     def start_root(self, **fields: Any) -> None:

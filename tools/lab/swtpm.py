@@ -14,10 +14,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.tpm.connection import PASSWORD, connected
+from souverix.tpm.connection import PASSWORD, open_connection
 from souverix.tpm.device import Tpm
 from souverix.tpm.errors import TpmUnavailableError
-from souverix.tpm.structures import HASH_IDS, Public, packed_selection, sized, words
+from souverix.tpm.structures import HASH_IDS, Public, pack_pcr_selection, pack_tpm2b, pack_uint16
 from souverix.tpm.templates import ENDORSEMENT_PROFILES
 from tools.lab.waiting import DEADLINE_S, wait_until
 
@@ -188,26 +188,34 @@ class Swtpm:
 
     def clone(self) -> "Swtpm":
         """Starts a copy, as that of a virtual machine. The caller closes it."""
-        with connected(self.path, DEADLINE_S):  # so nobody changes the state meanwhile
+        with open_connection(self.path, DEADLINE_S):  # so nobody changes the state meanwhile
             clone = Swtpm(self.manufacturer, state=self._state)
         clone.fingerprints, clone.certificates = self.fingerprints, self.certificates
         return clone
 
     def extend(self, pcr: int, digest: bytes, bank: str = "sha256") -> None:
         """Extends a PCR, as firmware does for each event."""
-        self._call(_Command.PCR_EXTEND, [pcr], (1).to_bytes(4) + words(HASH_IDS[bank]) + digest)
+        self._call(
+            _Command.PCR_EXTEND, [pcr], (1).to_bytes(4) + pack_uint16(HASH_IDS[bank]) + digest
+        )
 
     def store(self, index: int, data: bytes) -> None:
         """Writes a new NV index, as a manufacturer does with a certificate."""
-        public = index.to_bytes(4) + words(HASH_IDS["sha256"]) + _CERTIFICATE_ATTRIBUTES.to_bytes(4)
+        public = (
+            index.to_bytes(4)
+            + pack_uint16(HASH_IDS["sha256"])
+            + _CERTIFICATE_ATTRIBUTES.to_bytes(4)
+        )
         self._call(
-            _Command.NV_DEFINE_SPACE, [_PLATFORM], sized(b"") + sized(public + words(0, len(data)))
+            _Command.NV_DEFINE_SPACE,
+            [_PLATFORM],
+            pack_tpm2b(b"") + pack_tpm2b(public + pack_uint16(0, len(data))),
         )
         for offset in range(0, len(data), 1024):
             self._call(
                 _Command.NV_WRITE,
                 [_PLATFORM, index],
-                sized(data[offset : offset + 1024]) + words(offset),
+                pack_tpm2b(data[offset : offset + 1024]) + pack_uint16(offset),
             )
 
     def _manufacture(self, endorsement_keys: Sequence[str], banks: Sequence[str]) -> None:
@@ -215,7 +223,7 @@ class Swtpm:
         self.start()
         for name in endorsement_keys:
             profile = ENDORSEMENT_PROFILES[name]
-            with connected(self.path, DEADLINE_S) as connection:
+            with open_connection(self.path, DEADLINE_S) as connection:
                 handle = connection.primary(profile.template)
                 public = Public.parse(connection.public(handle))
                 connection.call(
@@ -226,16 +234,16 @@ class Swtpm:
             self.store(profile.certificate_index, self.certificates[-1])
         if banks:
             selection = {bank: range(24 if bank in banks else 0) for bank in HASH_IDS}
-            self._call(_Command.PCR_ALLOCATE, [_PLATFORM], packed_selection(selection))
+            self._call(_Command.PCR_ALLOCATE, [_PLATFORM], pack_pcr_selection(selection))
             self.power_cut()
 
     def _call(self, command: _Command, handles: Sequence[int], parameters: bytes = b"") -> None:
-        with connected(self.path, DEADLINE_S) as connection:
+        with open_connection(self.path, DEADLINE_S) as connection:
             connection.call(command, handles, parameters, [PASSWORD])
 
     def _answers(self) -> bool:
         try:
-            with connected(self.path, DEADLINE_S):
+            with open_connection(self.path, DEADLINE_S):
                 return True
         except TpmUnavailableError:
             return False

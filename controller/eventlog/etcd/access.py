@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 
 from controller.eventlog.etcd.errors import EtcdRequestRejected
-from souverix.settings.addresses import host_of, is_loopback
+from souverix.settings.addresses import is_loopback, parse_host
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class EtcdAccess:
                 "otherwise"
             )
         address = rest.rstrip("/")
-        host = host_of(address)
+        host = parse_host(address)
         if not host:
             raise EtcdRequestRejected(f"etcd endpoint {endpoint}: expected host:port")
         if self.tls is None and not is_loopback(host):

@@ -27,7 +27,7 @@ from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1.facts_pb2 import Existence
-from souverix.tpm.endorsement import ManufacturerAuthorities
+from souverix.tpm.endorsement import ManufacturerCas
 from souverix.v1 import endorsement_pb2
 
 #: Maximum number of entries per request. Preparing their writes blocks other requests.
@@ -164,7 +164,7 @@ class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
                 "must not contain a private key, because every viewer can read this field",
             )
         try:
-            ManufacturerAuthorities(spec.certificates)
+            ManufacturerCas(spec.certificates)
         except ValueError as error:
             raise InvalidField("spec.certificates", str(error)) from error
 

@@ -27,7 +27,7 @@ from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
 from souverix.agent.v1 import join_pb2, renewal_pb2
-from souverix.trust.authority import RENEWABLE_AT, renewal_time, requested_key
+from souverix.trust.authority import RENEWABLE_AT, renewal_time, verify_csr
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
@@ -216,7 +216,7 @@ def no_authority(domain: str) -> ServiceError:
 def key_in(request: bytes) -> EllipticCurvePublicKey:
     """Returns the key in a certificate request. Raises `CertificateRequestRejected`."""
     try:
-        return requested_key(request)
+        return verify_csr(request)
     except CertificateRefused as error:
         raise CertificateRequestRejected(error) from error
 

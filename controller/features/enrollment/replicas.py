@@ -34,7 +34,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.dial.learning import MAX_REPLICAS
 from souverix.formats.backup.keys import is_recipient
 from souverix.formats.backup.layout import MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE
-from souverix.settings.addresses import address_of, is_host
+from souverix.settings.addresses import is_host, join_host_port
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import audit_pb2, enrollment_pb2, replica_pb2
 
@@ -167,7 +167,7 @@ class ReplicaAdmission:
         ports = (request.port, request.enrollment_port, request.member_port)
         if len({port for port in ports if 0 < port < 65536}) < len(ports):
             raise InvalidField("port", "and the other ports must be valid, and differ")
-        address, enrollment, member = (address_of(request.host, port) for port in ports)
+        address, enrollment, member = (join_host_port(request.host, port) for port in ports)
         return replica_pb2.Replica(
             id=name,
             address=address,

@@ -10,7 +10,7 @@ from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.twin.fields import check_id, check_text
 from souverix.agent.v1 import join_pb2
 from souverix.tpm.credentials import make_credential
-from souverix.tpm.structures import KeyKind, Public, StructureError, verified_attest
+from souverix.tpm.structures import KeyKind, Public, StructureError, verify_attest
 from souverix.trust.renewal import tpm_claim_digest
 
 #: Most endorsement keys in a claim. Manufacturers certify two or three, and each costs the controller an encryption.
@@ -64,7 +64,7 @@ class Claim:
             ("secrets", self.secrets_key, proof.secrets_certification),
         ):
             try:
-                attest = verified_attest(self.attestation_key, signed.attest, signed.signature)
+                attest = verify_attest(self.attestation_key, signed.attest, signed.signature)
             except StructureError as error:
                 raise _wrong(str(error)) from error
             if (attest.certified_name, attest.extra_data) != (key.name, digest):

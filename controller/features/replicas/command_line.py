@@ -17,7 +17,7 @@ from controller.config.service import find_service
 from controller.eventlog.errors import LogError
 from controller.features.replicas.moving import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
-from souverix.settings.addresses import address_of, host_of
+from souverix.settings.addresses import join_host_port, parse_host
 from souverix.trust.durable_files import sync_directory, write_durably
 
 #: Commits between two lines about the progress: about ten seconds of work.
@@ -81,12 +81,12 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
 
 def _member_settings(config: ControllerConfig, port: int) -> dict[str, str]:
     """Returns the settings of [log] for a member. Raises `ConfigError`."""
-    host = host_of(config.listen.advertised(config.listen.address))
+    host = parse_host(config.listen.advertised(config.listen.address))
     if not host:
         raise ConfigError("set listen.host to the name by which the other replicas reach this one")
     if config.log.endpoints:
         raise ConfigError("[log] names the endpoints of an etcd: leave them out, or --member-port")
-    address = address_of(host, str(port))
+    address = join_host_port(host, str(port))
     if config.log.member_address not in ("", address):
         raise ConfigError(f"log.member_address is {config.log.member_address}, and cannot change")
     return {"kind": "etcd", "member_address": address}

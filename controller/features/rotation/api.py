@@ -41,7 +41,7 @@ from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.state.retirement import find_retirement
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.authority import requested_key
+from souverix.trust.authority import verify_csr
 from souverix.trust.certificates import (
     identity_of,
     issuer_among,
@@ -127,7 +127,7 @@ class RotationService(ServicePart):
                 chain = (certificate, *resolve_issuer_chain(facts, certificate, known))
                 self._check_authority(trust, chain, self._credentials().roots, "certificate")
                 requested = request_of(facts, trust)
-                if requested and requested_key(requested) != certificate.public_key():
+                if requested and verify_csr(requested) != certificate.public_key():
                     raise InvalidField("certificate", "is not for the key that the controller made")
             above = read_domain_trust(facts, identity_of(chain[1]).domain)
             if above is not None and above.is_withdrawn(chain[1]):

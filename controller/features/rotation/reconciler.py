@@ -40,10 +40,10 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
 from souverix.pkcs11.keys import (
     Pkcs11Key,
-    ensure_authority_key,
-    read_authority_key,
+    ensure_ca_key,
+    read_ca_key,
 )
-from souverix.trust.authority import Authority, new_request, requested_key
+from souverix.trust.authority import Authority, new_csr, verify_csr
 from souverix.trust.certificates import fingerprint, identity_of, issuer_among, key_hash_of, to_der
 from souverix.trust.errors import KeyUnavailable
 from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash, to_pem
@@ -193,9 +193,7 @@ class RotationReconciler(Reconciler[str]):
 
     def _spares(self) -> dict[str, TlsKey]:
         entries = self.replica.keys.store.shared.entries
-        return {
-            name: read_authority_key(pem) for name, pem in entries.items() if name.startswith(SPARE)
-        }
+        return {name: read_ca_key(pem) for name, pem in entries.items() if name.startswith(SPARE)}
 
     # The authorities of children.
 
@@ -214,7 +212,7 @@ class RotationReconciler(Reconciler[str]):
         if request := request_of(self.state, trust):
             like = trust.certificates[0]
             successor = await issuer.sign(
-                authority.issue_successor, requested_key(request), like, issuer.now()
+                authority.issue_successor, verify_csr(request), like, issuer.now()
             )
             fact = phases.signed(trust, successor)
         elif own is not None and own.rotation.id:
@@ -276,7 +274,7 @@ class RotationReconciler(Reconciler[str]):
 
     async def _request(self, trust: DomainTrust) -> bytes:
         key = self._spares().get(SPARE + trust.rotation.id)
-        return b"" if key is None else await asyncio.to_thread(new_request, key)
+        return b"" if key is None else await asyncio.to_thread(new_csr, key)
 
     def _lacks_key(self, trust: DomainTrust) -> bool:
         if self._issuer is None or not trust.rotation.signed:
@@ -299,4 +297,4 @@ async def _next_key(issuer: Issuer, trust: DomainTrust) -> TlsKey:
     # key, which is still there, even if a request's id is used again.
     seed = b"".join((trust.rotation.id.encode(), *sorted(trust.withdrawn)))
     suffix = hashlib.sha256(seed).hexdigest()[:16]
-    return await asyncio.to_thread(ensure_authority_key, uri.sibling(suffix))
+    return await asyncio.to_thread(ensure_ca_key, uri.sibling(suffix))

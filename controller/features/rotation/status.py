@@ -10,7 +10,7 @@ from federation.events.aspects import TRUST_REPORT
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.internal.v1.facts_pb2 import RotationProgress, TrustReport
-from souverix.trust.authority import requested_key
+from souverix.trust.authority import verify_csr
 from souverix.trust.certificates import key_hash_of
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.keys import public_key_hash
@@ -56,7 +56,7 @@ def request_of(facts: Facts, trust: DomainTrust) -> bytes:
     if progress is None or not trust.awaits_signature:
         return b""
     try:
-        key_hash = public_key_hash(requested_key(progress.request))  # It also limits the size.
+        key_hash = public_key_hash(verify_csr(progress.request))  # It also limits the size.
     except CertificateRefused:
         return b""
     is_new = key_hash not in (*map(key_hash_of, trust.certificates), *trust.withdrawn)

@@ -10,7 +10,7 @@ from controller.fleet.facts import Facts
 from controller.fleet.supply.applications import reported_updater
 from federation.events.aspects import ACTUAL_STATE
 from souverix.internal.v1.assignment_pb2 import StepComponent
-from souverix.settings.applications import REMOVALS, is_as_declared
+from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.v1 import node_pb2
 
 _UNREPORTED = node_pb2.ComponentState()
@@ -58,7 +58,7 @@ class LatestReport(NamedTuple):
             state = self.state_of(component.name)
             if not matches(component, state.version, state.config_hash):
                 return False
-            if component.updater and not is_as_declared(
+            if component.updater and not is_updater_satisfied(
                 component.updater, reported_updater(self.actual, component.name)
             ):
                 return False

@@ -21,7 +21,7 @@ from typing import Final
 
 from controller.fleet.attestation.statement import Measurements, format_digest
 from controller.fleet.facts import timestamp
-from souverix.trust.agent_proofs import NOT_INSPECTED, extended
+from souverix.trust.agent_proofs import NOT_INSPECTED, extend_register
 from souverix.v1 import attestation_pb2, node_pb2
 
 #: The register that measures operator-selected files. Updates change it one file at a time.
@@ -312,5 +312,5 @@ def _update_target(update: Update) -> tuple[str, str, bool]:
 def _compute_register_value(digests: Iterable[str]) -> str:
     """Computes the value of a register after extending it with `digests`."""
     return format_digest(
-        extended(bytes.fromhex(digest.removeprefix("sha256:")) for digest in digests)
+        extend_register(bytes.fromhex(digest.removeprefix("sha256:")) for digest in digests)
     )

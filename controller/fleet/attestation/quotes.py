@@ -22,7 +22,7 @@ from federation.events.aspects import ATTESTATION
 from federation.events.chain import Verifier
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.tpm.boot_log import replay
-from souverix.tpm.structures import QUOTE, Attest, Public, StructureError, verified_attest
+from souverix.tpm.structures import QUOTE, Attest, Public, StructureError, verify_attest
 from souverix.trust.agent_proofs import (
     DIGEST_BYTES,
     MAX_BOOT_LOG_BYTES,
@@ -94,7 +94,7 @@ def _verify_quote(statement: AttestationStatement, attester: Attester, key: byte
             "KEY_NOT_BOUND", "the quote was not signed with the node's attestation key"
         )
     try:
-        quoted = verified_attest(Public.parse(key), statement.quote.attest, statement.signature)
+        quoted = verify_attest(Public.parse(key), statement.quote.attest, statement.signature)
     except StructureError as error:
         raise StatementRejected("BAD_SIGNATURE", str(error)) from error
     digest = hashlib.sha256(statement_message(statement, attester)).digest()

@@ -18,7 +18,7 @@ from souverix.trust.agent_proofs import (
     QUOTE_SCHEME,
     SOFTWARE_SCHEME,
     Attester,
-    extended,
+    extend_register,
     statement_message,
 )
 from souverix.v1.attestation_pb2 import TpmAttestation
@@ -167,7 +167,7 @@ def _check_register(register: nodelink_pb2.MeasurementRegister) -> None:
                 "MALFORMED",
                 f"register {register.name} has a measured part whose digest is not {DIGEST_BYTES} bytes long",
             )
-    if register.value != extended(event.digest for event in register.events):
+    if register.value != extend_register(event.digest for event in register.events):
         _reject(
             "PARTS_CONTRADICT",
             f"the value of register {register.name} does not match its measured parts",

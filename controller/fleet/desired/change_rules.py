@@ -18,7 +18,7 @@ from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE
-from souverix.settings.time_windows import read_windows
+from souverix.settings.time_windows import parse_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 
 #: Assumed update duration for a node that has no update history.
@@ -215,7 +215,7 @@ def _allowed_periods(level: ConstraintLevel, at_ms: int) -> Iterator[tuple[Allow
         yield AllowedPeriod(_NEVER_MS, _NEVER_MS), level.blocker
     window_spec = level.constraints.maintenance_window
     if window_spec:
-        windows = read_windows(window_spec)
+        windows = parse_windows(window_spec)
         if windows is None:
             yield (
                 AllowedPeriod(_NEVER_MS, _NEVER_MS),

@@ -33,7 +33,7 @@ from federation.events.aspects import (
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
-from souverix.tpm.endorsement import ManufacturerAuthorities
+from souverix.tpm.endorsement import ManufacturerCas
 from souverix.v1 import tpm_pb2
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 from souverix.v1.node_pb2 import NodeSpec
@@ -205,9 +205,7 @@ def current_tpm_evidence(
     return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
 
 
-def read_manufacturer_cas(
-    facts: Facts, domain: str, subject: str
-) -> ManufacturerAuthorities | None:
+def read_manufacturer_cas(facts: Facts, domain: str, subject: str) -> ManufacturerCas | None:
     """Returns a manufacturer's CA certificates, or None if the manufacturer is missing or its certificates are
     invalid.
     """
@@ -216,9 +214,9 @@ def read_manufacturer_cas(
 
 
 @functools.lru_cache(maxsize=CACHED_MANUFACTURERS)
-def _parse_manufacturer_cas(raw: bytes) -> ManufacturerAuthorities | None:
+def _parse_manufacturer_cas(raw: bytes) -> ManufacturerCas | None:
     try:
-        return ManufacturerAuthorities(Event.FromString(raw).tpm_manufacturer.certificates)
+        return ManufacturerCas(Event.FromString(raw).tpm_manufacturer.certificates)
     except ValueError:
         return None  # Written by a controller with different validation rules.
 
@@ -231,7 +229,7 @@ def _tpm_config_subjects(state: FederationState, domain: str) -> list[str]:
     ]
 
 
-def _manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerAuthorities]]:
+def _manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerCas]]:
     for ancestor in path_to(facts, domain):
         for subject in sorted(committed_state(facts).subjects_of(ancestor, MANUFACTURERS)):
             if cas := read_manufacturer_cas(facts, ancestor, subject):

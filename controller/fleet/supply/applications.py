@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS, is_as_declared
+from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS, is_updater_satisfied
 from souverix.v1 import drift_pb2, node_pb2
 
 
@@ -53,7 +53,7 @@ def compare_updater(
     Returns False if the report does not contain enough information to compare them.
     """
     actual_updater = reported_updater(actual, component.name)
-    if is_as_declared(drift.desired, actual_updater):
+    if is_updater_satisfied(drift.desired, actual_updater):
         return True
     blocker = find_application_blocker(actual, component.name, drift.desired)
     drift.actual = "" if actual_updater == PURGED else actual_updater

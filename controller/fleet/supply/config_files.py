@@ -15,7 +15,7 @@ from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import action_pb2
-from souverix.settings.config_files import FILES_KEY, labels_among
+from souverix.settings.config_files import FILES_KEY, select_labels
 from souverix.v1 import drift_pb2, node_pb2
 
 #: The last part of the drift field "components.NAME.files".
@@ -64,7 +64,7 @@ def describe_file_drift(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) 
     """
     if files.changed_paths:
         return "changed", ", ".join(files.changed_paths)
-    differing = labels_among(files.label_names, labels).items() ^ dict(files.labels).items()
+    differing = select_labels(files.label_names, labels).items() ^ dict(files.labels).items()
     names = ", ".join(sorted({name for name, _ in differing}))
     return (OTHER_LABELS, f"label {names}") if names else ("", "")
 

@@ -13,7 +13,7 @@ from controller.fleet.twin.value_limits import check_value_limits
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id
 from souverix.settings.applications import REMOVALS, UPDATERS
-from souverix.settings.time_windows import read_windows
+from souverix.settings.time_windows import parse_windows
 from souverix.v1 import domain_pb2, drift_pb2, graph_pb2, node_pb2, policy_pb2
 
 #: Maximum size of a value in the log. Larger values are stored as blobs and referenced by digest.
@@ -203,7 +203,7 @@ def _check_drift_rules(rules: drift_pb2.DriftRules) -> None:
 
 def _check_constraints(constraints: node_pb2.Constraints, field: str) -> None:
     window = constraints.maintenance_window
-    if window and read_windows(window) is None:
+    if window and parse_windows(window) is None:
         raise _invalid_field(
             f"{field}.constraints.maintenance_window",
             f'{window[:80]!r} is invalid; use a format such as "Sun 02:00-04:00, Mon-Fri 01:00-05:00 '

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from souverix.trust.agent_proofs import DIGEST_BYTES, extended
+from souverix.trust.agent_proofs import DIGEST_BYTES, extend_register
 
 UNREADABLE = bytes(DIGEST_BYTES)
 """Placeholder digest for a missing or unreadable file, so that its absence is also measured."""
@@ -63,7 +63,7 @@ class Register:
     @property
     def value(self) -> bytes:
         """The 32-byte register value: all zeros, extended with each part in order."""
-        return extended(part.digest for part in self.parts)
+        return extend_register(part.digest for part in self.parts)
 
 
 def measure_text(name: str, text: str) -> RegisterPart:

@@ -35,7 +35,7 @@ from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import open_to_read
 from souverix.tpm.errors import TpmError
 from souverix.trust import files
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import (
     key_hash_of,
     parse_der,
@@ -91,7 +91,7 @@ async def enroll(
 
     async def ask(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
         request = join_pb2.EnrollRequest(
-            token=token, node=node, request=new_request(key), is_relay=is_relay
+            token=token, node=node, request=new_csr(key), is_relay=is_relay
         )
         answer = await call_join_method(verified.route, stub.Enroll, request)
         if answer.HasField("pending"):
@@ -116,7 +116,7 @@ async def signed_request(old: files.Credentials, key: TlsKey, nonce: bytes) -> t
     """Returns the request for a certificate for `key`, and the old key's proof. Raises JoinUnavailable."""
 
     def build() -> tuple[bytes, bytes]:
-        request = new_request(key)
+        request = new_csr(key)
         return request, sign(old.key, nonce, request)
 
     try:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
 from souverix.node.updates.states import TRANSITIONS, StateOutcome, UpdateState
-from souverix.settings.applications import REMOVALS, REMOVED, is_as_declared
+from souverix.settings.applications import REMOVALS, REMOVED, is_updater_satisfied
 from souverix.versions import why_irreversible
 
 MAX_REPEATS = 5
@@ -117,7 +117,7 @@ def describe_difference(measured: Measurement, update: Update) -> str:
         # Another configuration may have been requested since.
         desired = replace(desired, config="")
         measured = replace(measured, files=None)
-    if not is_as_declared(desired.updater, measured.updater):
+    if not is_updater_satisfied(desired.updater, measured.updater):
         return (
             "the component is still installed"
             if desired.is_removal

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from souverix.settings.config_files import labels_among
+from souverix.settings.config_files import select_labels
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +27,7 @@ class MeasuredFiles:
         """
         if self.changed_paths:
             return f"{self.changed_paths[0]} was modified after it was rendered"
-        is_same = labels is None or labels_among(self.label_names, labels) == self.labels
+        is_same = labels is None or select_labels(self.label_names, labels) == self.labels
         return (
             ""
             if is_same and not self.is_stale

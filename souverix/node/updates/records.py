@@ -18,8 +18,8 @@ from typing import Annotated, Any, TypeVar, get_type_hints
 
 from souverix.node.updates.file_states import MeasuredFiles
 from souverix.node.updates.states import UpdateState
-from souverix.settings.applications import REMOVALS, is_as_declared
-from souverix.settings.config_files import labels_among
+from souverix.settings.applications import REMOVALS, is_updater_satisfied
+from souverix.settings.config_files import select_labels
 from souverix.settings.declaration import Rule, from_table, split_annotation
 from souverix.trust.durable_files import write_durably
 
@@ -205,7 +205,7 @@ class Measurement:
 
     def has_release(self, target: Target) -> bool:
         """Returns whether the version matches the target, with no sign of different or corrupt content."""
-        if not is_as_declared(target.updater, self.updater):
+        if not is_updater_satisfied(target.updater, self.updater):
             return False
         if not target.version:
             return True
@@ -258,7 +258,7 @@ class Update:
     def has_labels_of(self, target: Target) -> bool:
         """Returns whether `target` has the same values for the labels that this update's templates read."""
         names = () if target.command else self.label_names
-        return labels_among(names, self.target.labels) == labels_among(names, target.labels)
+        return select_labels(names, self.target.labels) == select_labels(names, target.labels)
 
     @property
     def attempts(self) -> tuple[str, ...]:
@@ -295,7 +295,7 @@ class Update:
 
     def summary(self) -> Update:
         """Returns a compact copy for the history, without configurations and signatures."""
-        labels = labels_among(self.label_names, self.target.labels) or None
+        labels = select_labels(self.label_names, self.target.labels) or None
         target, previous = (
             replace(self.target, labels=labels, irreversible_versions={}),
             self.previous,

@@ -8,7 +8,7 @@ from pathlib import Path
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement, TpmQuote
 from souverix.tpm.errors import TpmUnavailableError
 from souverix.tpm.keys import TpmKey
-from souverix.tpm.structures import StructureError, verified_attest
+from souverix.tpm.structures import StructureError, verify_attest
 from souverix.trust.agent_proofs import (
     MAX_BOOT_LOG_BYTES,
     QUOTE_SCHEME,
@@ -40,7 +40,7 @@ def quote(
     digest = hashlib.sha256(statement_message(statement, attester)).digest()
     signed = key.tpm.quote(key.wrapped, _SELECTION, digest)
     try:
-        pcr_digest = verified_attest(key.public, *signed).digest
+        pcr_digest = verify_attest(key.public, *signed).digest
     except StructureError as error:
         raise TpmUnavailableError(f"the TPM at {key.tpm.path} gave a bad quote: {error}") from error
     if pcr_digest != hashlib.sha256(b"".join(values)).digest():

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from souverix.pkcs11 import process
 from souverix.pkcs11.keys import (
-    ensure_authority_key,
+    ensure_ca_key,
     ensure_signing_key,
     import_key,
     open_key,
@@ -31,15 +31,15 @@ def test_keys_of_each_type_sign_and_cannot_be_read(hsm: SoftHsm) -> None:
     ]
     for number, key in enumerate(keys):
         import_key(key, hsm.uri(str(number)))
-    keys += [ensure_authority_key(hsm.uri("4")), ensure_signing_key(hsm.uri("5"))]
+    keys += [ensure_ca_key(hsm.uri("4")), ensure_signing_key(hsm.uri("5"))]
     process.stop_processes()
     for number, key in enumerate(keys):
         found: object = open_key(str(hsm.uri(str(number))).encode())
         assert isinstance(found, PrivateKey)
         assert signed_by(read_envelope(sign_envelope("type", b"text", found)), key.public_key())
-    assert ensure_authority_key(hsm.uri("4")).public_key() == keys[4].public_key()
+    assert ensure_ca_key(hsm.uri("4")).public_key() == keys[4].public_key()
     with pytest.raises(KeyUnreadable, match="not an ECDSA P-256 key"):
-        ensure_authority_key(hsm.uri("5"))
+        ensure_ca_key(hsm.uri("5"))
     listed = hsm.tool("--pin", PIN, "--list-objects", "--type", "privkey").splitlines()
     access = [line.partition(":")[2].strip().split(", ") for line in listed if "Access:" in line]
     assert len(access) == len(keys)
@@ -57,12 +57,12 @@ def test_a_wrong_pin_is_tried_once(hsm: SoftHsm) -> None:
     hsm.pin_file.write_text("not-the-pin\n")
     for is_tried in (True, False):
         with pytest.raises(KeyUnavailable, match="the PIN is wrong") as caught:
-            ensure_authority_key(hsm.uri("a"))
+            ensure_ca_key(hsm.uri("a"))
         assert "not-the-pin" not in str(caught.value)
         assert ("user PIN count low" in hsm.tool("--list-slots")) is is_tried
         hsm.tool("--pin", PIN, "--list-objects")  # A login resets the count.
     hsm.pin_file.write_text(PIN)
-    ensure_authority_key(hsm.uri("a"))
+    ensure_ca_key(hsm.uri("a"))
 
 
 def test_a_module_that_hangs_is_replaced(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,10 +18,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from souverix.tpm import templates
-from souverix.tpm.connection import Capability, Command, connected
+from souverix.tpm.connection import Capability, Command, open_connection
 from souverix.tpm.credentials import make_credential
 from souverix.tpm.device import MAX_WAITING_CALLS, Tpm
-from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmRefusedError, TpmUnavailableError
+from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmCommandError, TpmUnavailableError
 from souverix.tpm.keys import NodeKeys
 from souverix.tpm.structures import (
     CERTIFICATION,
@@ -30,7 +30,7 @@ from souverix.tpm.structures import (
     Attribute,
     KeyKind,
     Public,
-    verified_attest,
+    verify_attest,
 )
 from souverix.tpm.templates import ENDORSEMENT_PROFILES
 from tools.lab.swtpm import Swtpm
@@ -54,7 +54,7 @@ def tool(swtpm: Swtpm, name: str, *arguments: str | Path) -> bytes:
 
 def quoted(keys: NodeKeys, bank: str = "sha256") -> Attest:
     signed = keys.tpm.quote(keys.attestation.wrapped, {bank: range(24)}, NONCE)
-    return verified_attest(keys.attestation.public, *signed)
+    return verify_attest(keys.attestation.public, *signed)
 
 
 def use_all(keys: NodeKeys) -> None:
@@ -64,7 +64,7 @@ def use_all(keys: NodeKeys) -> None:
         credential = make_credential(endorsement.public, attestation.public.name, NONCE)
         assert tpm.activate(endorsement, attestation.wrapped, *credential) == NONCE
     signed = tpm.certify(keys.tls.wrapped, attestation.wrapped, NONCE)
-    stated = verified_attest(attestation.public, *signed)
+    stated = verify_attest(attestation.public, *signed)
     assert (stated.type, stated.certified_name) == (CERTIFICATION, keys.tls.public.name)
     assert stated.extra_data == quoted(keys).extra_data == NONCE
     keys.tls.public_key().verify(keys.tls.sign(b"text", ECDSA), b"text", ECDSA)
@@ -74,7 +74,7 @@ def use_all(keys: NodeKeys) -> None:
 
 
 def wrong_passwords(swtpm: Swtpm) -> int:
-    with connected(swtpm.path, DEADLINE_S) as connection:
+    with open_connection(swtpm.path, DEADLINE_S) as connection:
         return int.from_bytes(
             connection.capability(Capability.PROPERTIES, LOCKOUT_COUNTER, 1).rest()[-4:]
         )
@@ -97,13 +97,13 @@ def test_three_power_cuts_lock_out_a_usual_key_but_not_ours(
 ) -> None:
     swtpm = new_tpm(endorsement_keys=("p256", "p384"))
     ours = NodeKeys.create(swtpm.tpm)
-    monkeypatch.setattr(templates, "_OWN", FIXED | Attribute.USER_WITH_AUTH)
+    monkeypatch.setattr(templates, "_NODE_KEY_ATTRIBUTES", FIXED | Attribute.USER_WITH_AUTH)
     usual = swtpm.tpm.create(KeyKind.SIGNING)
     for _ in range(3):
         swtpm.tpm.sign(usual, NONCE)
         swtpm.power_cut()
     assert wrong_passwords(swtpm) == 3
-    with pytest.raises(TpmRefusedError, match="locked after wrong passwords"):
+    with pytest.raises(TpmCommandError, match="locked after wrong passwords"):
         swtpm.tpm.sign(usual, NONCE)
     use_all(ours)
 
@@ -113,7 +113,7 @@ def test_a_credential_needs_its_attestation_key(new_tpm: NewTpm, kind: str) -> N
     tpm = new_tpm(endorsement_keys=[kind]).tpm
     [endorsement] = tpm.endorsement_keys()
     named, other = tpm.create(KeyKind.ATTESTATION), tpm.create(KeyKind.ATTESTATION)
-    with pytest.raises(TpmRefusedError, match="ACTIVATE_CREDENTIAL"):
+    with pytest.raises(TpmCommandError, match="ACTIVATE_CREDENTIAL"):
         tpm.activate(
             endorsement, other, *make_credential(endorsement.public, named.public.name, NONCE)
         )
@@ -123,12 +123,12 @@ def test_a_credential_needs_its_tpm(new_tpm: NewTpm) -> None:
     tpm = new_tpm().tpm
     [own], [other] = tpm.endorsement_keys(), new_tpm().tpm.endorsement_keys()
     key = tpm.create(KeyKind.ATTESTATION)
-    with pytest.raises(TpmRefusedError, match="ACTIVATE_CREDENTIAL"):
+    with pytest.raises(TpmCommandError, match="ACTIVATE_CREDENTIAL"):
         tpm.activate(own, key, *make_credential(other.public, key.public.name, NONCE))
 
 
 def test_an_attestation_key_signs_no_digest_from_outside(new_tpm: NewTpm) -> None:
-    with pytest.raises(TpmRefusedError, match="SIGN"):
+    with pytest.raises(TpmCommandError, match="SIGN"):
         NodeKeys.create(new_tpm().tpm).attestation.sign(b"\xffTCG", ECDSA)
 
 
@@ -198,7 +198,7 @@ def test_tpm2_tools_accept_our_quote(new_tpm: NewTpm, tmp_path: Path) -> None:
         (tmp_path / name).write_bytes(data)
     run("tpm2_checkquote", *(f"--{name}={tmp_path / name}" for name in files), "-q", NONCE.hex())
     printed = run("tpm2_print", "-t", "TPMS_ATTEST", tmp_path / "message").decode()
-    counters = verified_attest(key.public, attest, signature).counters
+    counters = verify_attest(key.public, attest, signature).counters
     assert f"clock: {counters.clock_ms}\n  resetCount: {counters.reset}\n" in printed
     assert "pcrSelect: 810000" in printed
 
@@ -207,7 +207,7 @@ def test_we_derive_the_endorsement_keys_that_others_do(new_tpm: NewTpm, tmp_path
     run("swtpm_setup", "--tpm2", "--tpmstate", tmp_path, "--createek")
     swtpm = new_tpm(state=tmp_path)
     tool(swtpm, "createek", "-G", "ecc", "-c", "0x81010002")
-    with connected(swtpm.path, DEADLINE_S) as connection:
+    with open_connection(swtpm.path, DEADLINE_S) as connection:
         theirs = [
             Public.parse(connection.public(each.handle)) for each in ENDORSEMENT_PROFILES.values()
         ]
@@ -273,7 +273,7 @@ def test_only_so_many_calls_wait() -> None:
 def test_waiting_for_a_tpm_ends(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
     with (
-        connected(swtpm.path, DEADLINE_S),
+        open_connection(swtpm.path, DEADLINE_S),
         pytest.raises(TpmUnavailableError, match="not answered"),
     ):
         Tpm(swtpm.path, timeout_s=0.05).active_banks()

@@ -13,7 +13,7 @@ from grpc_reflection.v1alpha import reflection
 
 from controller.eventlog.membership import Membership
 from souverix.tpm.keys import NodeKeys
-from souverix.trust.authority import LEAF_LIFETIMES, Authority, new_request, new_root, requested_key
+from souverix.trust.authority import LEAF_LIFETIMES, Authority, new_csr, new_root, verify_csr
 from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
@@ -109,12 +109,12 @@ async def test_openssl_verifies_and_grpcurl_connects(
 
 
 def check_request_and_certificate(tree: CertificateTree, key: TlsKey, directory: Path) -> None:
-    request, authority = new_request(key), tree.authorities[ZONE]
+    request, authority = new_csr(key), tree.authorities[ZONE]
     output = run(
         find_program("openssl"), "req", "-inform", "DER", "-verify", "-noout", stdin=request
     )
     assert "verify OK" in output
-    leaf = authority.issue(requested_key(request), Kind.NODE, "n1", tree.made_at)
+    leaf = authority.issue(verify_csr(request), Kind.NODE, "n1", tree.made_at)
     files = TrustFiles.in_directory(directory)
     files.certificate.write_bytes(to_pem([leaf, *authority.intermediates]))
     write_roots(directory, tree.root.certificates)

@@ -8,8 +8,8 @@ from cryptography import x509
 
 from souverix.trust.authority import (
     Authority,
-    new_request,
-    requested_key,
+    new_csr,
+    verify_csr,
 )
 from souverix.trust.certificates import identity_of, to_pem, verify_chain
 from souverix.trust.errors import CertificateRefused, Reason
@@ -77,8 +77,8 @@ def test_a_request_gives_its_key_and_nothing_else(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     key = new_tls_key()
-    request = new_request(key)
-    assert requested_key(request) == key.public_key()
+    request = new_csr(key)
+    assert verify_csr(request) == key.public_key()
     path = tmp_path / "request"
     path.write_bytes(request)
     done = subprocess.run(
@@ -88,7 +88,7 @@ def test_a_request_gives_its_key_and_nothing_else(
     )
     assert done.returncode == 0
     leaf = certificate_tree.authorities["region-b"].issue(
-        requested_key(request), Kind.NODE, "n1", certificate_tree.made_at
+        verify_csr(request), Kind.NODE, "n1", certificate_tree.made_at
     )
     assert identity_of(leaf).domain == "region-b"
 
@@ -99,7 +99,7 @@ def test_a_request_made_by_openssl_is_taken(tmp_path: Path, options: tuple[str, 
     done = subprocess.run(
         [*command.split(), *options, "-keyout", tmp_path / "key"], check=True, capture_output=True
     )
-    assert requested_key(done.stdout)
+    assert verify_csr(done.stdout)
 
 
 PASSPHRASE = b"correct horse battery"

@@ -9,7 +9,7 @@ import urllib.request
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from souverix.telemetry.context import begin, current
+from souverix.telemetry.context import current, new_trace
 from souverix.telemetry.port import NO_SPAN, OFF, Metric, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import start
@@ -19,7 +19,7 @@ from tests.processes import free_port
 
 def test_off_makes_no_spans_and_hands_a_callers_context_on() -> None:
     assert OFF.span("x") is NO_SPAN
-    context = begin()
+    context = new_trace()
     with OFF.span("x", parent=context) as span:
         assert span.context == context
         assert current() == context
@@ -33,7 +33,7 @@ def test_settings_that_ask_for_nothing_start_nothing() -> None:
 
 
 def test_spans_are_current_in_their_block_and_exported_below_their_parent() -> None:
-    parent, other = begin(), begin()
+    parent, other = new_trace(), new_trace()
     with OtlpReceiver() as receiver:
         settings = TelemetrySettings(endpoint=f"http://{receiver.address}", sampling_ratio=0.0)
         telemetry = start(settings, "x", {"service.instance.id": "r1"})

@@ -12,7 +12,7 @@ from souverix.cli.commands.supply.artifacts import compute_expected_measurements
 from souverix.client.errors import BadInput
 from souverix.node.host import measurements
 from souverix.node.host.measurements import measure_agent_code, measure_files
-from souverix.trust.agent_proofs import extended
+from souverix.trust.agent_proofs import extend_register
 
 SIGNATURE = bytes(range(256)) * 2
 
@@ -47,7 +47,7 @@ def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
     )
     (file,) = expected.files
     digest = bytes.fromhex(file.digest.removeprefix("sha256:"))
-    assert extended([digest]) == measure_files([file.name]).value
+    assert extend_register([digest]) == measure_files([file.name]).value
     program = f"sha256:{measure_agent_code(root).value.hex()}"
     found = [(each.register, each.value) for each in expected.registers]
     assert found == [("agent.program", program), ("kernel", value)]

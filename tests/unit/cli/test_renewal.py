@@ -12,7 +12,7 @@ import pytest
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.renewal import STAMP_FILE, renew, renew_if_due
 from souverix.client import Client, Context, Refused
-from souverix.trust.authority import issue_time, new_request
+from souverix.trust.authority import issue_time, new_csr
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import (
     Credentials,
@@ -118,7 +118,7 @@ async def test_a_revocation_stops_renewals_and_reaches_the_renewed_certificate(
 
 async def test_a_renewal_needs_the_key_of_the_certificate(zone: Enrolling) -> None:
     alice, key = Person(zone, 0.5), new_tls_key()
-    request = new_request(key)
+    request = new_csr(key)
     call = enrollment_pb2.RenewUserCertificateRequest(
         request=request, signature=sign(key, b"", request)
     )

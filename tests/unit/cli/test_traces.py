@@ -8,7 +8,7 @@ import pytest
 
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
-from souverix.telemetry.context import begin
+from souverix.telemetry.context import new_trace
 
 
 def test_none_is_the_default() -> None:
@@ -16,7 +16,7 @@ def test_none_is_the_default() -> None:
 
 
 def test_a_given_one_is_taken_and_nonsense_refused() -> None:
-    context = begin()
+    context = new_trace()
     assert Session(ChainMap({"traceparent": context})).trace == context
     with pytest.raises(BadInput, match="trace context"):
         _ = Session(ChainMap({"traceparent": "x"})).trace

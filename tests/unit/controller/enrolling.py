@@ -15,7 +15,7 @@ from controller.config.file import load_config
 from controller.replica.replica import Replica
 from souverix.agent.v1 import join_pb2
 from souverix.join.listener import IssuedChain, PinnedRoots
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import write_identity, write_roots
 from souverix.trust.keys import TlsKey, to_pem
@@ -63,7 +63,7 @@ class Enrolling:
 
     async def enroll(self, token: str, node: str, key: TlsKey) -> join_pb2.EnrollResponse:
         """Makes one call of a new machine."""
-        request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
+        request = join_pb2.EnrollRequest(token=token, node=node, request=new_csr(key))
         reply: join_pb2.EnrollResponse = await self.join.Enroll(request, timeout=DEADLINE_S)
         return reply
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.settings.addresses import host_of, is_loopback
+from souverix.settings.addresses import is_loopback, parse_host
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.8.8.8:65535", "[::1]:1", "localhost:1"])
 def test_loopback_addresses(address: str) -> None:
-    assert is_loopback(host_of(address))
+    assert is_loopback(parse_host(address))
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:1", "[::]:1", "10.0.0.1:1", "example.org:1"])
 def test_addresses_of_other_machines(address: str) -> None:
-    assert host_of(address)
-    assert not is_loopback(host_of(address))
+    assert parse_host(address)
+    assert not is_loopback(parse_host(address))
 
 
 @pytest.mark.parametrize(
@@ -23,4 +23,4 @@ def test_addresses_of_other_machines(address: str) -> None:
     ["", "localhost", ":1", "a:", "a:0", "a:x", "a:²", "a:65536", "a b:1", "a:" + 5000 * "9"],
 )
 def test_texts_that_are_no_addresses(text: str) -> None:
-    assert host_of(text) == ""
+    assert parse_host(text) == ""

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from souverix.settings.time_windows import read_windows
+from souverix.settings.time_windows import parse_windows
 
 
 def at(text: str) -> datetime:
@@ -36,7 +36,7 @@ def at(text: str) -> datetime:
 def test_the_open_period_or_the_next_one_is_found(
     text: str, now: str, begin: str, end: str
 ) -> None:
-    windows = read_windows(text)
+    windows = parse_windows(text)
     assert windows is not None
     assert windows.period(at(now)) == (at(begin), at(end))
 
@@ -51,4 +51,4 @@ def test_the_open_period_or_the_next_one_is_found(
     ],
 )  # fmt: skip
 def test_what_is_no_window_is_recognised(text: str) -> None:
-    assert read_windows(text) is None
+    assert parse_windows(text) is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.telemetry.context import begin, of_metadata, parse
+from souverix.telemetry.context import extract_trace_context, new_trace, parse
 
 HEADER = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
@@ -37,13 +37,13 @@ def test_an_invalid_header_is_ignored(text: str) -> None:
 
 
 def test_a_new_trace_is_recorded_and_like_no_other() -> None:
-    first, second = begin(), begin()
+    first, second = new_trace(), new_trace()
     assert first != second
     assert parse(first) == first
     assert first.endswith("-01")
 
 
 def test_the_context_of_a_call_is_found_in_its_metadata() -> None:
-    assert of_metadata([("a", "b"), ("traceparent", HEADER)]) == HEADER
-    assert of_metadata([("a", "b"), ("traceparent", b"\xff")]) == ""
-    assert of_metadata(None) == ""
+    assert extract_trace_context([("a", "b"), ("traceparent", HEADER)]) == HEADER
+    assert extract_trace_context([("a", "b"), ("traceparent", b"\xff")]) == ""
+    assert extract_trace_context(None) == ""

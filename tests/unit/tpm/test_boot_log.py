@@ -22,7 +22,7 @@ from souverix.tpm.boot_log import (
     variable_data,
 )
 from souverix.tpm.efi_programs import authenticode_digest
-from souverix.trust.agent_proofs import QUOTED_PCRS, extended
+from souverix.trust.agent_proofs import QUOTED_PCRS, extend_register
 from souverix.v1.attestation_pb2 import SECURE_BOOT_STATE_OFF, SECURE_BOOT_STATE_ON
 from tools.lab.boot import (
     EV_IPL,
@@ -42,7 +42,9 @@ ON, OFF = secure_boot_event(is_on=True), secure_boot_event(is_on=False)
 
 
 def pcrs_of(events: Sequence[Event]) -> list[bytes]:
-    return [extended(each.digest for each in events if each.pcr == pcr) for pcr in QUOTED_PCRS]
+    return [
+        extend_register(each.digest for each in events if each.pcr == pcr) for pcr in QUOTED_PCRS
+    ]
 
 
 def told(log: bytes, measured: Sequence[Event] = EVENTS) -> str:

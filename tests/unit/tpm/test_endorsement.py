@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.tpm.endorsement import ENDORSEMENT_USAGE, ManufacturerAuthorities
+from souverix.tpm.endorsement import ENDORSEMENT_USAGE, ManufacturerCas
 from souverix.trust.keys import TlsKey, new_tls_key
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -46,7 +46,7 @@ TPM = Certified("tpm", FACTORY)
 
 
 def test_only_the_manufacturers_certificate_for_this_key_leads_to_its_root() -> None:
-    manufacturer = ManufacturerAuthorities(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
+    manufacturer = ManufacturerCas(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
     assert (
         manufacturer.roots[manufacturer.root_of(TPM.der + b"\xff\xff", TPM.public, NOW) or ""]
         == "CN=root"
@@ -54,7 +54,7 @@ def test_only_the_manufacturers_certificate_for_this_key_leads_to_its_root() -> 
     assert manufacturer.root_of(TPM.der, ROOT.public, NOW) is None
     assert manufacturer.root_of(TPM.der, TPM.public, NOW.replace(year=2041)) is None
     assert manufacturer.root_of(b"", TPM.public, NOW) is None
-    assert ManufacturerAuthorities(ROOT.pem).root_of(TPM.der, TPM.public, NOW) is None
+    assert ManufacturerCas(ROOT.pem).root_of(TPM.der, TPM.public, NOW) is None
     forged = Certified("tpm", Certified("factory", None))
     for other in (
         forged,
@@ -70,4 +70,4 @@ def test_a_manufacturer_has_only_authorities_with_their_roots() -> None:
         (ROOT.pem + FACTORY.pem + TPM.pem, "no certificate authority"),
     ):
         with pytest.raises(ValueError, match=problem):
-            ManufacturerAuthorities(pem)
+            ManufacturerCas(pem)

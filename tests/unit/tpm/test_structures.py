@@ -21,11 +21,11 @@ from souverix.tpm.structures import (
     Public,
     Reader,
     StructureError,
-    packed_point,
-    packed_selection,
-    sized,
-    verified_attest,
-    words,
+    pack_ecc_point,
+    pack_pcr_selection,
+    pack_tpm2b,
+    pack_uint16,
+    verify_attest,
 )
 from souverix.tpm.templates import ENDORSEMENT_PROFILES, PARENT, key_template
 
@@ -33,7 +33,7 @@ KEY = ec.derive_private_key(7, ec.SECP256R1())
 PUBLICS = {
     kind: Public.parse(
         (PARENT if kind is KeyKind.ENDORSEMENT else key_template(kind))[:-4]
-        + packed_point(KEY.public_key())
+        + pack_ecc_point(KEY.public_key())
     )
     for kind in KeyKind
 }
@@ -41,17 +41,21 @@ RSA_PUBLIC = ENDORSEMENT_PROFILES["rsa2048"].template[:-256] + b"\xc5" * 256
 SIGNER = PUBLICS[KeyKind.ATTESTATION]
 ATTEST = (
     b"\xffTCG"
-    + words(QUOTE, 0)
-    + sized(b"nonce")
+    + pack_uint16(QUOTE, 0)
+    + pack_tpm2b(b"nonce")
     + bytes(25)
-    + packed_selection({"sha256": [7]})
-    + sized(bytes(32))
+    + pack_pcr_selection({"sha256": [7]})
+    + pack_tpm2b(bytes(32))
 )
 
 
 def signature_of(data: bytes) -> bytes:
     r, s = decode_dss_signature(KEY.sign(data, ec.ECDSA(hashes.SHA256())))
-    return words(ECDSA, HASH_IDS["sha256"]) + sized(r.to_bytes(32)) + sized(s.to_bytes(32))
+    return (
+        pack_uint16(ECDSA, HASH_IDS["sha256"])
+        + pack_tpm2b(r.to_bytes(32))
+        + pack_tpm2b(s.to_bytes(32))
+    )
 
 
 def changed(data: bytes) -> st.SearchStrategy[bytes]:
@@ -74,27 +78,27 @@ def test_any_key_gets_a_credential_or_is_refused(data: bytes) -> None:
 @given(changed(ATTEST))
 def test_a_changed_statement_is_refused_and_does_no_harm_if_signed(data: bytes) -> None:
     with pytest.raises(StructureError):
-        verified_attest(SIGNER, data, signature_of(ATTEST))
+        verify_attest(SIGNER, data, signature_of(ATTEST))
     with suppress(StructureError):
-        verified_attest(SIGNER, data, signature_of(data))
+        verify_attest(SIGNER, data, signature_of(data))
 
 
 @given(changed(signature_of(ATTEST)))
 def test_a_changed_signature_is_refused(signature: bytes) -> None:
     with pytest.raises(StructureError):
-        verified_attest(SIGNER, ATTEST, signature)
+        verify_attest(SIGNER, ATTEST, signature)
 
 
 def test_signed_data_that_the_tpm_has_not_made_are_refused() -> None:
-    assert verified_attest(SIGNER, ATTEST, signature_of(ATTEST)).selection == {"sha256": (7,)}
+    assert verify_attest(SIGNER, ATTEST, signature_of(ATTEST)).selection == {"sha256": (7,)}
     outside = b"\0" + ATTEST[1:]
     with pytest.raises(StructureError, match="not a TPM's"):
-        verified_attest(SIGNER, outside, signature_of(outside))
+        verify_attest(SIGNER, outside, signature_of(outside))
 
 
 def test_a_bank_cannot_hide_behind_a_second_selection_of_it() -> None:
     with pytest.raises(StructureError, match="twice"):
-        Reader((2).to_bytes(4) + packed_selection({"sha256": [7]})[4:] * 2).selection()
+        Reader((2).to_bytes(4) + pack_pcr_selection({"sha256": [7]})[4:] * 2).selection()
 
 
 @pytest.mark.parametrize("kind", KeyKind)

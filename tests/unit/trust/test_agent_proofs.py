@@ -13,7 +13,7 @@ from souverix.trust.agent_proofs import (
     chain_start,
     custody_message,
     end_message,
-    extended,
+    extend_register,
     key_binding_message,
     proof_attachments,
     proof_message,
@@ -67,5 +67,5 @@ def test_the_hash_chain_and_registers_are_as_documented() -> None:
     assert chain_start("n1", "s1", 3) == start
     assert chain_next(HEAD, b"r") == hashlib.sha256(HEAD + b"r").digest()
     once = hashlib.sha256(bytes(32) + KEY).digest()
-    assert extended([]) == bytes(32)
-    assert extended([KEY, NONCE]) == hashlib.sha256(once + NONCE).digest()
+    assert extend_register([]) == bytes(32)
+    assert extend_register([KEY, NONCE]) == hashlib.sha256(once + NONCE).digest()

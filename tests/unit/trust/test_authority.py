@@ -14,9 +14,9 @@ from souverix.trust.authority import (
     Authority,
     ServerNames,
     describe,
-    new_request,
+    new_csr,
     renewal_time,
-    requested_key,
+    verify_csr,
 )
 from souverix.trust.certificates import dns_names_of
 from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
@@ -153,16 +153,16 @@ def test_requests_for_other_keys_and_of_others_are_refused() -> None:
         _request_of(rsa.generate_private_key(65537, 2048)),
         _request_of(ec.generate_private_key(ec.SECP384R1())),
     ]
-    good = bytearray(new_request(new_tls_key()))
+    good = bytearray(new_csr(new_tls_key()))
     good[-1] ^= 1
     for request in (*unfit, bytes(good)):
         with pytest.raises(CertificateRefused) as refused:
-            requested_key(request)
+            verify_csr(request)
         assert refused.value.reason in (Reason.KEY_UNSUPPORTED, Reason.MALFORMED)
     unknown_curve = bytes(good).replace(_P256, b"\x2a\x86\x48\xd3\x3d\x03\x01\x07")
     for garbage in (unknown_curve, b"", b"\x30\x80", b"-----BEGIN", b"x" * (MAX_REQUEST_BYTES + 1)):
         with pytest.raises(CertificateRefused):
-            requested_key(garbage)
+            verify_csr(garbage)
 
 
 def test_no_leaf_is_made_for_a_key_that_tls_cannot_use(certificate_tree: CertificateTree) -> None:

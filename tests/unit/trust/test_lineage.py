@@ -16,7 +16,7 @@ from souverix.trust.authority import (
     describe,
     is_from_future,
     renewal_time,
-    requested_key,
+    verify_csr,
 )
 from souverix.trust.certificates import check_time, fingerprint, parse_der, to_der, verify_chain
 from souverix.trust.errors import CertificateRefused
@@ -124,7 +124,7 @@ def test_a_request_cannot_choose_its_lineage(certificate_tree: CertificateTree) 
         .add_extension(x509.SubjectAlternativeName([lineage_name(other, now)]), critical=False)
         .sign(new_tls_key(), hashes.SHA256())
     )
-    key = requested_key(request.public_bytes(Encoding.DER))
+    key = verify_csr(request.public_bytes(Encoding.DER))
     assert lineage_of(authority.issue(key, Kind.NODE, "n1", now)).renewed_from == ()
     renewed = authority.issue(key, Kind.NODE, "n1", now, renewed_from=own)
     assert lineage_of(renewed).renewed_from == (hashed(own),)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from souverix.agent.v1.join_pb2 import MoveNotice
-from souverix.trust.authority import AUTHORITY_LIFETIME, Authority, new_root
+from souverix.trust.authority import CA_LIFETIME, Authority, new_root
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import path_after, sign_notice
 from tests.certificates import authority_below
@@ -55,5 +55,5 @@ def test_a_notice_cannot_be_bent_to_another_successor() -> None:
 
 
 def test_an_authority_that_expired_before_the_machine_got_its_certificate_says_nothing() -> None:
-    later = NOW + AUTHORITY_LIFETIME + timedelta(days=1)
+    later = NOW + CA_LIFETIME + timedelta(days=1)
     assert follow(sign_notice(ZONE, MOVED), since=later) == ZONE.path

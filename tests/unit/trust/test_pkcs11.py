@@ -8,7 +8,7 @@ import pytest
 from pkcs11 import TokenFlag
 
 from souverix.pkcs11.keys import (
-    key_at,
+    key_from_uri,
 )
 from souverix.pkcs11.uri import KeyUri
 from souverix.pkcs11.worker import check_pin_may_be_tried
@@ -56,7 +56,7 @@ def test_keys_for_tls_and_for_the_log_cannot_be_named() -> None:
 
 async def test_nothing_signs_on_the_event_loop() -> None:
     with pytest.raises(RuntimeError, match="event loop"):
-        key_at(KeyUri.parse(URI), new_tls_key().public_key()).check()
+        key_from_uri(KeyUri.parse(URI), new_tls_key().public_key()).check()
 
 
 def test_the_last_attempt_is_left_to_a_person() -> None:

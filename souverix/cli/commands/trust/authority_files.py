@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import ClientError
-from souverix.pkcs11.keys import read_authority_key
-from souverix.trust.authority import MAX_REQUEST_BYTES, Authority, requested_key
+from souverix.pkcs11.keys import read_ca_key
+from souverix.trust.authority import MAX_REQUEST_BYTES, Authority, verify_csr
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
 from souverix.trust.errors import FilesUnusable
@@ -63,7 +63,7 @@ def load_ca(directory: Path, passphrase: bytes | None) -> Authority:
         passphrase = None
     elif passphrase is None:
         passphrase = ask_passphrase(f"Passphrase for {directory / AUTHORITY_KEY_FILE}")
-    read_key = partial(read_authority_key, ask_pin=ask_passphrase)
+    read_key = partial(read_ca_key, ask_pin=ask_passphrase)
     return read_authority(directory, passphrase, datetime.now(UTC), read_key)
 
 
@@ -84,7 +84,7 @@ def read_passphrase_file(path: str) -> bytes:
 
 def read_csr_public_key(path: str) -> EllipticCurvePublicKey:
     """Returns the public key in a certificate request."""
-    return requested_key(read_bounded(Path(path), MAX_REQUEST_BYTES))
+    return verify_csr(read_bounded(Path(path), MAX_REQUEST_BYTES))
 
 
 def load_certificates(path: str) -> tuple[x509.Certificate, ...]:

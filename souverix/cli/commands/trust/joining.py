@@ -32,7 +32,7 @@ from souverix.join.pending_key import KEY_FILE, load_or_create_pending_key
 from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token, read_token_options
 from souverix.settings.options import option
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import identity_of
 from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind, check_identity_name
@@ -111,7 +111,7 @@ async def _request_certificate(
         trust_domain = identity_of(verified.roots[0]).trust_domain
         if existing is not None and existing.identity.trust_domain != trust_domain:
             raise _context_in_use_error(context)
-        request = join_pb2.JoinUserRequest(token=token.secret, request=new_request(key))
+        request = join_pb2.JoinUserRequest(token=token.secret, request=new_csr(key))
         issued = (await call_join_method(verified.route, stub.JoinUser, request)).issued
         name = token.details.name
         return check_issued(issued, verified.roots, key, (Kind.USER,), verified.path, name)

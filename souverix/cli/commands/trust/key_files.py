@@ -16,7 +16,7 @@ from souverix.cli.commands.trust.authority_files import (
 )
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
-from souverix.pkcs11.keys import ensure_signing_key, import_key, open_key, stored_key
+from souverix.pkcs11.keys import ensure_signing_key, import_key, open_key, read_key_argument
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import EXAMPLE, KeyUri, is_uri
 from souverix.settings.options import option
@@ -96,7 +96,7 @@ def import_(session: Session, file: str, uri: str, passphrase: bytes | None, out
 
 def load_private_key(path: str, passphrase: bytes | None) -> PrivateKey:
     """Loads a private key from a file or a pkcs11: URI. Raises `BadInput` or `TrustError`."""
-    pem = stored_key(path)
+    pem = read_key_argument(path)
     if not is_encrypted(pem):
         passphrase = None
     elif passphrase is None:

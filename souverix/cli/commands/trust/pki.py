@@ -36,18 +36,18 @@ from souverix.cli.output.times import parse_duration
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
 from souverix.pkcs11.keys import (
-    ensure_authority_key,
+    ensure_ca_key,
 )
 from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
 from souverix.trust.authority import (
-    AUTHORITY_LIFETIME,
+    CA_LIFETIME,
     LEAF_LIFETIMES,
     ServerNames,
     describe,
-    new_request,
+    new_csr,
     new_root,
 )
 from souverix.trust.certificates import (
@@ -168,7 +168,7 @@ def _create_key(uri: KeyUri | None, passphrase: bytes | None) -> TlsKey:
             "a passphrase cannot be used with --key-uri",
             "omit the passphrase; a key in a PKCS#11 token is protected by the token's PIN",
         )
-    return ensure_authority_key(uri, ask_pin) if uri else new_tls_key()
+    return ensure_ca_key(uri, ask_pin) if uri else new_tls_key()
 
 
 @group.command("init")
@@ -242,7 +242,7 @@ def request(
     if key_uri and not is_authority:
         raise BadInput("--key-uri is only supported for CA keys", "add --ca-key")
     key = _create_key(key_uri, new_passphrase)
-    csr = new_request(key)
+    csr = new_csr(key)
     create_private_directory(out)
     write_file(out / name, key_to_pem(key, new_passphrase), private=True, replace=False)
     write_file(out / REQUEST_FILE, csr, private=False, replace=False)
@@ -263,7 +263,7 @@ def request(
 @option("--no-delegate", "Prevent the new CA from issuing subdomain CAs.")
 @option(
     "--lifetime DURATION",
-    f"Certificate lifetime, capped at the issuer's expiry. Default: {AUTHORITY_LIFETIME.days}d.",
+    f"Certificate lifetime, capped at the issuer's expiry. Default: {CA_LIFETIME.days}d.",
     type=_parse_lifetime,
 )
 @_new_passphrase_option
@@ -301,7 +301,7 @@ def issue_ca(
         public_key or key.public_key(),
         domain,
         _now(),
-        life=lifetime or AUTHORITY_LIFETIME,
+        life=lifetime or CA_LIFETIME,
         permit_dns=permit_dns,
         may_delegate=not no_delegate,
     )

@@ -34,7 +34,7 @@ from souverix.formatting import counted
 from souverix.pkcs11.keys import (
     as_signing_key,
     open_key,
-    stored_key,
+    read_key_argument,
 )
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import is_uri
@@ -212,7 +212,7 @@ def _parse_file(path: Path, max_bytes: int, parse: Callable[[bytes], T]) -> T:
 
 
 def _load_root_key(path: str) -> Ed25519PrivateKey:
-    pem = stored_key(path)
+    pem = read_key_argument(path)
     if is_uri(pem):
         return as_signing_key(open_key(pem, ask_pin))
     passphrase = ask_passphrase(f"Passphrase for {path}") if is_encrypted(pem) else None

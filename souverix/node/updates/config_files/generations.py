@@ -28,7 +28,7 @@ from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.file_states import MeasuredFiles
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
 from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, error_to_result
-from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, labels_among
+from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, select_labels
 from souverix.settings.declaration import from_table
 from souverix.settings.directories import overlaps
 from souverix.templates.rendering import RendererFailed, render
@@ -249,7 +249,7 @@ class ConfigFiles:
             sources=sources.digest,
             files=files,
             label_names=rendered.labels,
-            labels=labels_among(rendered.labels, labels),
+            labels=select_labels(rendered.labels, labels),
             is_private=is_private and bool(files),
             version=desired.version,
         )

@@ -8,7 +8,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import Attester, extended, statement_message
+from souverix.trust.agent_proofs import Attester, extend_register, statement_message
 from souverix.v1 import attestation_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER
@@ -58,7 +58,7 @@ def statement(
         nonce=nonce, scheme="ed25519", public_key=key.public_key
     )
     said.time.FromDatetime(utc_now())
-    register = said.registers.add(name="program", value=extended([digest]))
+    register = said.registers.add(name="program", value=extend_register([digest]))
     register.events.add(name="main.py", digest=digest)
     said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, run)))
     return said

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from souverix.telemetry.context import begin
-from souverix.telemetry.port import Attributes, Instrument, Kind, Metric, Reading, Span, Telemetry
+from souverix.telemetry.context import new_trace
+from souverix.telemetry.port import (
+    Attributes,
+    Instrument,
+    Metric,
+    Reading,
+    Span,
+    SpanKind,
+    Telemetry,
+)
 
 
 class RecordedSpan(Span):
@@ -14,8 +22,8 @@ class RecordedSpan(Span):
     def __init__(
         self, name: str, parent: str, links: Sequence[str], attributes: Attributes
     ) -> None:
-        trace_id = (parent or begin())[3:35]
-        super().__init__(f"00-{trace_id}{begin()[35:]}")
+        trace_id = (parent or new_trace())[3:35]
+        super().__init__(f"00-{trace_id}{new_trace()[35:]}")
         self.name = name
         self.parent = parent
         self.links = links
@@ -51,7 +59,7 @@ class RecordingTelemetry(Telemetry):
         self,
         name: str,
         *,
-        kind: Kind = "INTERNAL",
+        kind: SpanKind = "INTERNAL",
         parent: str = "",
         links: Sequence[str] = (),
         attributes: Attributes | None = None,

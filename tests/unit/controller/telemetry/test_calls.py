@@ -9,7 +9,7 @@ import pytest
 
 from controller.telemetry import catalogue
 from controller.telemetry.calls import CallTelemetry
-from souverix.telemetry.context import begin
+from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import OFF
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
@@ -45,7 +45,7 @@ async def handler(request: str, context: Call) -> str:
 
 
 async def test_a_call_has_a_span_in_its_callers_trace_and_a_duration() -> None:
-    telemetry, trace = RecordingTelemetry(), begin()
+    telemetry, trace = RecordingTelemetry(), new_trace()
     recorded = CallTelemetry(telemetry).recorded(f"/{METHOD}", handler)
     assert await recorded("n1", Call(trace)) == "node"
     with pytest.raises(Refused):
@@ -64,7 +64,7 @@ async def test_a_call_has_a_span_in_its_callers_trace_and_a_duration() -> None:
 async def test_a_stream_has_a_duration_only() -> None:
     telemetry = RecordingTelemetry()
     recorded = CallTelemetry(telemetry).recorded(f"/{METHOD}", handler, spanned=False)
-    await recorded("n1", Call(begin()))
+    await recorded("n1", Call(new_trace()))
     assert not telemetry.spans
     assert len(telemetry.values[catalogue.RPC_DURATION.name]) == 1
 

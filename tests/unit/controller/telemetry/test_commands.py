@@ -9,7 +9,7 @@ from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
-from souverix.telemetry.context import begin
+from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import OFF
 from souverix.v1 import command_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -44,7 +44,7 @@ def tell(root: MemoryController, telemetry: RecordingTelemetry) -> None:
 def test_the_outcome_is_told_once_where_the_command_was_issued(
     state: str, by: str, told: list[str]
 ) -> None:
-    root, telemetry, trace = root_controller(), RecordingTelemetry(), begin()
+    root, telemetry, trace = root_controller(), RecordingTelemetry(), new_trace()
     deliver(root, "global", state, trace, by)
     tell(root, telemetry)
     assert [span.name for span in telemetry.spans] == told
@@ -52,7 +52,7 @@ def test_the_outcome_is_told_once_where_the_command_was_issued(
 
 
 def test_what_is_sent_carries_the_place_of_its_own_span() -> None:
-    telemetry, trace = RecordingTelemetry(), begin()
+    telemetry, trace = RecordingTelemetry(), new_trace()
     traces = CommandTraces(telemetry, root_controller().state, "global-control")
     carried = traces.sent(TARGET, trace, 2)
     (span,) = telemetry.spans
@@ -67,7 +67,7 @@ def test_what_is_sent_carries_the_place_of_its_own_span() -> None:
 
 
 def test_without_a_trace_or_while_off_nothing_is_made_of_it() -> None:
-    telemetry, trace = RecordingTelemetry(), begin()
+    telemetry, trace = RecordingTelemetry(), new_trace()
     traces = CommandTraces(telemetry, root_controller().state, "global-control")
     assert traces.sent(TARGET, "", 1) == ""
     traces.answered(TARGET, nodelink_pb2.CommandResult(command_id="c1", traceparent="nonsense"))
@@ -82,7 +82,7 @@ def test_the_outcome_is_told_once_if_one_commit_brings_several_steps_of_a_delive
     zone = controller_below(root, "zone-control", "zone")
     known = len(zone.commits)
     for state in ("DISPATCHED", "SUCCEEDED"):
-        deliver(zone, "zone", state, begin(), "global-control")
+        deliver(zone, "zone", state, new_trace(), "global-control")
     runs = [run for commit in zone.commits[known:] for run in commit.runs]
     root.submit(lambda p: [p.receive(zone.name, run) for run in runs])
     tell(root, telemetry)

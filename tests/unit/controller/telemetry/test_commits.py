@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from controller.telemetry.commits import MAX_LINKS, CommitTelemetry
-from souverix.telemetry.context import begin
+from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import OFF
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 
 def test_a_shared_commit_stands_in_one_trace_and_is_linked_to_the_others() -> None:
     telemetry = RecordingTelemetry()
-    first, second = begin(), begin()
+    first, second = new_trace(), new_trace()
     with CommitTelemetry(telemetry).append(3, 100, ["", first, second]):
         pass
     (span,) = telemetry.spans
@@ -25,7 +25,7 @@ def test_a_shared_commit_stands_in_one_trace_and_is_linked_to_the_others() -> No
 
 def test_links_are_bounded() -> None:
     telemetry = RecordingTelemetry()
-    with CommitTelemetry(telemetry).append(500, 100, [begin() for _ in range(500)]):
+    with CommitTelemetry(telemetry).append(500, 100, [new_trace() for _ in range(500)]):
         pass
     assert len(telemetry.spans[0].links) == MAX_LINKS
 

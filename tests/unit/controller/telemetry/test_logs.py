@@ -9,7 +9,7 @@ import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
 from controller.telemetry import logs
-from souverix.telemetry.context import begin
+from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import OFF
 
 
@@ -71,7 +71,7 @@ def test_messages_below_the_level_are_left_out(capsys: pytest.CaptureFixture[str
 
 
 def test_a_line_logged_in_a_span_names_its_trace() -> None:
-    context = begin()
+    context = new_trace()
     record = logging.LogRecord("a", logging.INFO, "", 0, "hello", (), None)
     with OFF.span("x", parent=context):
         line = json.loads(logs.JsonFormatter().format(record))

@@ -23,7 +23,7 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.root_succession import sign_succession
 from federation.writes import moves
 from souverix.internal.v1 import event_pb2
-from souverix.trust.authority import new_request, requested_key
+from souverix.trust.authority import new_csr, verify_csr
 from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -388,7 +388,7 @@ async def test_each_write_of_certificates_has_a_complete_entry(
         await check("RevokeCertificate", "revoke", "ab" * 32, fingerprint="ab" * 32)
         identity = certificates.leaf("global", Kind.USER, "operator") / "identity.pem"
         key: Any = load_pem_private_key(identity.read_bytes(), None)
-        request = new_request(new_tls_key())
+        request = new_csr(new_tls_key())
         await check(
             "RenewUserCertificate",
             "renew",
@@ -402,7 +402,7 @@ async def test_each_write_of_certificates_has_a_complete_entry(
             while not (rotation := (await check.call("GetRotation")).rotation).request:
                 await commits.next(timeout_s=0.2)
         signed = certificates.root.issue_successor(
-            requested_key(rotation.request), parse_der(rotation.certificates[0]), utc_now()
+            verify_csr(rotation.request), parse_der(rotation.certificates[0]), utc_now()
         )
         await check(
             "SignRotation", "sign", "signed:  -> true", domain="global", certificate=to_der(signed)

@@ -20,7 +20,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRefused
 from souverix.join.listener import IssuedChain, PinnedRoots, VerifiedController, call_controller
 from souverix.node.link.joining import PendingApproval, enroll, recover
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles, read_authority
@@ -87,7 +87,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
 async def test_each_wrong_attempt_has_its_own_reason_and_is_audited(zone: Enrolling) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     domain, token_id, secret = token.split(".")
-    good = new_request(key)
+    good = new_csr(key)
     damaged = good[:-4] + bytes(4)
     attempts = {
         "JOIN_TOKEN_UNKNOWN": (f"{domain}.{token_id}.{'0' * 64}", "edge-7", good),
@@ -274,7 +274,7 @@ async def test_a_recovery_must_be_proven_and_in_time(zone: Enrolling) -> None:
     async def attempt(shown: Credentials, signer: Any, nonce: bytes | None = None) -> str:
         begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
         used = begun.nonce if nonce is None else nonce
-        request = new_request(new_tls_key())
+        request = new_csr(new_tls_key())
         call = zone.join.RecoverCertificate(
             join_pb2.RecoverCertificateRequest(
                 certificate=to_der(shown.leaf),
@@ -333,7 +333,7 @@ async def test_a_certificate_stays_revoked_when_it_has_ended(zone: Enrolling) ->
 async def test_a_nonce_is_good_once(zone: Enrolling) -> None:
     old = expired(zone, "edge-7", days=1)
     begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
-    request = new_request(new_tls_key())
+    request = new_csr(new_tls_key())
     recovery = join_pb2.RecoverCertificateRequest(
         certificate=to_der(old.leaf),
         request=request,
@@ -380,7 +380,7 @@ async def test_whatever_is_sent_a_clean_status_comes_back(
     old = expired(zone, "edge-8", days=1)
     for _ in range(MUTATIONS):
         begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
-        request = new_request(new_tls_key())
+        request = new_csr(new_tls_key())
         recovery: dict[str, Any] = {
             "certificate": to_der(old.leaf),
             "request": request,
@@ -389,7 +389,7 @@ async def test_whatever_is_sent_a_clean_status_comes_back(
         }
         spoilt = chance.choice(sorted(recovery))
         recovery[spoilt] = mutated(chance, recovery[spoilt])
-        damaged = mutated(chance, new_request(key))
+        damaged = mutated(chance, new_csr(key))
         for call in (
             zone.join.RecoverCertificate(join_pb2.RecoverCertificateRequest(**recovery)),
             zone.join.Enroll(join_pb2.EnrollRequest(token=token, node="edge-7", request=damaged)),

@@ -26,7 +26,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.join.child import parse_grant, request_child_grant
 from souverix.join.errors import JoinRefused
 from souverix.join.token import Token, find_token
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import fingerprint, identity_of, parse_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
@@ -59,7 +59,7 @@ class Child:
 
     async def join(self, token: Token) -> join_pb2.ChildGrant:
         request = join_pb2.JoinControllerRequest(
-            token=token.secret, request=new_request(self.key), signing_key=self.signer.public_key
+            token=token.secret, request=new_csr(self.key), signing_key=self.signer.public_key
         )
         return parse_grant(await request_child_grant(token, request, 0))
 
@@ -185,7 +185,7 @@ async def test_a_token_of_another_kind_is_refused_and_stays_open(parent: Enrolli
     for_node = await token_for(parent, NODE)
     with pytest.raises(JoinRefused, match="JOIN_TOKEN_WRONG_KIND"):
         await Child().join(for_node)
-    as_user = join_pb2.JoinUserRequest(token=for_node.secret, request=new_request(new_tls_key()))
+    as_user = join_pb2.JoinUserRequest(token=for_node.secret, request=new_csr(new_tls_key()))
     for call in (
         parent.join.JoinUser(as_user),
         parent.enroll(for_child.secret, "n", new_tls_key()),
@@ -283,7 +283,7 @@ async def test_a_person_gets_one_certificate_for_a_token(parent: Enrolling) -> N
     token, key = await token_for(parent, USER, name="bob"), new_tls_key()
 
     def join(key: TlsKey) -> Any:
-        request = join_pb2.JoinUserRequest(token=token.secret, request=new_request(key))
+        request = join_pb2.JoinUserRequest(token=token.secret, request=new_csr(key))
         return parent.join.JoinUser(request)
 
     issued = (await join(key)).issued

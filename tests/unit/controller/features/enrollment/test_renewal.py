@@ -25,7 +25,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.node.link import renewing
 from souverix.node.link.certificates import certificate_of
 from souverix.node.link.renewing import Renewer
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import fingerprint, to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import (
@@ -72,7 +72,7 @@ async def asked(
     tls = zone.federation.client_tls(DOMAIN)
     assert tls is not None
     shown = ClientTls.of(by, tls.server_name) if by is not None else tls
-    request = new_request(new_tls_key())
+    request = new_csr(new_tls_key())
     async with open_channel(zone.federation.address(DOMAIN), (), shown) as channel:
         reply: renewal_pb2.RenewCertificateResponse
         reply = await Stub(channel).RenewCertificate(

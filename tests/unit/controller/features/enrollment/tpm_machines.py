@@ -25,7 +25,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2, nodelink_pb2
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.tpm.keys import NodeKeys
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import parse_der, parse_pem, to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles
@@ -264,7 +264,7 @@ class Machine:
         """Gets the successor of its certificate, for the same key or another."""
         join, key = self.site.zone.join, key or self.own.key
         nonce = (await join.BeginRecovery(join_pb2.BeginRecoveryRequest())).nonce
-        request = await asyncio.to_thread(new_request, key)
+        request = await asyncio.to_thread(new_csr, key)
         signature = await asyncio.to_thread(sign, self.own.key, nonce, request)
         reply = await join.RecoverCertificate(
             join_pb2.RecoverCertificateRequest(

@@ -23,7 +23,7 @@ from souverix.join.errors import JoinRefused
 from souverix.join.listener import PinnedRoots
 from souverix.join.token import read_token_options
 from souverix.node.link.joining import enroll, recover
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import fingerprint, key_hash_of
 from souverix.trust.files import Credentials, add_roots, write_identity
 from souverix.trust.identity import Kind
@@ -156,7 +156,7 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
     key = new_tls_key()
     request = join_pb2.JoinControllerRequest(
         token=for_child.secret,
-        request=new_request(key),
+        request=new_csr(key),
         signing_key=Ed25519Signer.generate().public_key,
     )
     assert (

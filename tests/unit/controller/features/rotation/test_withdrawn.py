@@ -21,7 +21,7 @@ from souverix.internal.v1.facts_pb2 import TrustReport
 from souverix.node.join import _is_ca_replaced
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
-from souverix.trust.authority import new_request
+from souverix.trust.authority import new_csr
 from souverix.trust.certificates import fingerprint, key_hash_of
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import CertificateRefused
@@ -99,7 +99,7 @@ async def test_a_report_counts_only_for_its_own_domain_and_from_its_own_controll
     assert trust is not None
     report = TrustReport()
     progress = report.rotations.add(
-        id=trust.rotation.id, phase=trust.rotation.phase, request=new_request(new_tls_key())
+        id=trust.rotation.id, phase=trust.rotation.phase, request=new_csr(new_tls_key())
     )
 
     def by_another(proposal: Proposal) -> bytes:

@@ -17,7 +17,7 @@ from controller.fleet.attestation.baseline import (
 from controller.fleet.attestation.policy import accept_measurements, appraise
 from controller.fleet.attestation.statement import Measurements, format_digest
 from controller.fleet.attestation.states import AttestationEvidence
-from souverix.trust.agent_proofs import NOT_INSPECTED, extended
+from souverix.trust.agent_proofs import NOT_INSPECTED, extend_register
 from souverix.v1 import node_pb2
 from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, expected, value
 
@@ -41,7 +41,7 @@ class Host(NamedTuple):
         registers = {
             "agent.program": value(self.program),
             "configuration": configuration_value(configs),
-            "files": format_digest(extended(bytes.fromhex(d[7:]) for _, d in files)),
+            "files": format_digest(extend_register(bytes.fromhex(d[7:]) for _, d in files)),
         }
         parts = {"files": files, "configuration": [*configs.items()]}
         return Measurements(

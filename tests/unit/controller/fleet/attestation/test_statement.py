@@ -16,7 +16,7 @@ from controller.fleet.attestation.statement import (
 )
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import Attester, extended, statement_message
+from souverix.trust.agent_proofs import Attester, extend_register, statement_message
 from souverix.trust.keys import Ed25519Verifier
 
 SIGNER = Ed25519Signer.generate()
@@ -30,7 +30,7 @@ def unsigned(**registers: list[bytes]) -> Statement:
     said = Statement(nonce=b"\x05" * 32, scheme="ed25519", public_key=SIGNER.public_key)
     said.time.seconds = 1_800_000_000
     for name, digests in sorted(registers.items()):
-        register = said.registers.add(name=name, value=extended(digests))
+        register = said.registers.add(name=name, value=extend_register(digests))
         for number, digest in enumerate(digests):
             register.events.add(name=f"f{number}", digest=digest)
     return said
@@ -78,7 +78,7 @@ def _other_time(said: Statement) -> None:
 
 def _other_value(said: Statement) -> None:
     said.registers[0].events[0].digest = b"\x09" * 32
-    said.registers[0].value = extended([b"\x09" * 32])
+    said.registers[0].value = extend_register([b"\x09" * 32])
 
 
 def _other_part_name(said: Statement) -> None:
