@@ -18,7 +18,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.dial.dialer import Connection, Dialer
 from souverix.node.clock import Clock
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.connection import CHANNEL_OPTIONS, Call, open_stream
+from souverix.node.link.connection import CHANNEL_OPTIONS, LinkCall, open_stream
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull
@@ -56,7 +56,7 @@ class SharedConnections:
         self._counter = itertools.count()
 
     @asynccontextmanager
-    async def dial(self, plan: DialPlan) -> AsyncIterator[Call]:
+    async def dial(self, plan: DialPlan) -> AsyncIterator[LinkCall]:
         """Opens a stream to one of the plan's next addresses."""
         slot = self._slots[next(self._counter) % len(self._slots)]
         tls = self._certificate.agent_tls() if self._certificate else None
@@ -174,10 +174,10 @@ class SimulatedRelay:
         await self._upstream.run(stop)
 
     @asynccontextmanager
-    async def dial(self, plan: DialPlan) -> AsyncIterator[Call]:
+    async def dial(self, plan: DialPlan) -> AsyncIterator[LinkCall]:
         """Opens a stream through the relay; `plan` is ignored."""
         session = self._upstream.session
-        call: Call = ClosedCall() if session is None else RelayedCall(self._upstream, session)
+        call: LinkCall = ClosedCall() if session is None else RelayedCall(self._upstream, session)
         try:
             yield call
         finally:

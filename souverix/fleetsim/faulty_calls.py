@@ -16,7 +16,7 @@ import grpc.aio
 from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.calls import ClosedCall
 from souverix.fleetsim.faults import FaultProfile, Misbehaviour
-from souverix.node.link.connection import Call, Dialler
+from souverix.node.link.connection import Dialler, LinkCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.session import unsealed
 
@@ -46,7 +46,11 @@ class FaultyCall:
     """A stream with one node's faults. `age_s` returns how long the fleet has been running."""
 
     def __init__(
-        self, inner: Call, faults: FaultProfile, tally: FleetCounters, age_s: Callable[[], float]
+        self,
+        inner: LinkCall,
+        faults: FaultProfile,
+        tally: FleetCounters,
+        age_s: Callable[[], float],
     ) -> None:
         self._inner = inner
         self._faults = faults
@@ -145,7 +149,7 @@ def with_faults(
     """Wraps a dialler to inject `faults` into its streams. During an outage, connection attempts fail."""
 
     @asynccontextmanager
-    async def dial(plan: DialPlan) -> AsyncIterator[Call]:
+    async def dial(plan: DialPlan) -> AsyncIterator[LinkCall]:
         if faults.cut_until_s(age_s()) is not None:
             yield ClosedCall()
             return

@@ -17,7 +17,7 @@ from souverix.fleetsim.faults import SCENARIOS
 from souverix.fleetsim.fleet import FleetSettings, node_names, run_fleet
 from souverix.node.errors import SettingsInvalid, run_or_exit
 from souverix.node.logs import set_up_logs
-from souverix.node.main import named_values, node_options
+from souverix.node.main import node_options, parse_named_values
 from souverix.node.settings import checked, load_settings
 from souverix.v1 import node_pb2
 
@@ -81,7 +81,7 @@ MAX_LOGGED = 100
     "labels",
     metavar="NAME=VALUE",
     multiple=True,
-    callback=named_values,
+    callback=parse_named_values,
     help="Label to set on all nodes. Requires --register. Repeatable.",
 )
 @click.option(

@@ -21,15 +21,15 @@ from souverix.node.host.inventory import Host
 from souverix.node.link import effects
 from souverix.node.link.authentication import Authenticator
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.connection import Connection, Dialler, new_dialler
+from souverix.node.link.connection import Dialler, LinkConnection, new_dialler
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.fences import fence_text
+from souverix.node.link.fences import format_fence
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, Link
-from souverix.node.link.link_states import LinkState, Trigger
+from souverix.node.link.link_states import LinkState, LinkTrigger
 from souverix.node.link.link_status import LinkStatus, LinkWatch
-from souverix.node.link.proof import prove
+from souverix.node.link.proof import build_proof
 from souverix.node.link.replay import Replay
-from souverix.node.link.visits import Renew, Visits, keep_pause
+from souverix.node.link.visits import ConnectionSchedule, Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.backlog import Backlog
@@ -139,7 +139,7 @@ class Agent:
         plan = plan or DialPlan(settings.controllers, chance)
         self._link = Link(plan, self._identity.fence, settings.heartbeat_s)
         self._link_watch = LinkWatch(self._link, clock.monotonic_s())
-        self._connection = Connection(
+        self._connection = LinkConnection(
             self._link,
             self._apply,
             self._build_frame,
@@ -182,7 +182,7 @@ class Agent:
             credentials,
             ready=self._on_attested,
         )
-        self._visits = Visits(
+        self._visits = ConnectionSchedule(
             settings.connect_interval_s,
             self._connection,
             chance,
@@ -238,7 +238,7 @@ class Agent:
             version=AGENT_VERSION,
             source=self._identity.source,
             domain=self._identity.domain,
-            fence=fence and fence_text(fence),
+            fence=fence and format_fence(fence),
             backlog=self._backlog.waiting,
         )
         async with asyncio.TaskGroup() as tasks:
@@ -292,14 +292,14 @@ class Agent:
             case effects.StoreFence():
                 self._identity.store_fence(effect.fence)
                 self._link.fence_stored(effect.fence)
-                self._log.info("fence_stored", fence=fence_text(effect.fence))
-            case effects.LinkClosed(trigger=Trigger.VISIT_OVER):
+                self._log.info("fence_stored", fence=format_fence(effect.fence))
+            case effects.LinkClosed(trigger=LinkTrigger.VISIT_OVER):
                 self._log.info(
                     "scheduled_connection_closed", controller=effect.address, detail=effect.detail
                 )
             case effects.LinkClosed():
                 self._replay = None
-                is_rejected = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
+                is_rejected = effect.trigger in (LinkTrigger.STALE_FENCE, LinkTrigger.NOT_AUTHENTIC)
                 if is_rejected:
                     self._try_write(self._identity.count_refused_frame)
                 if effect.was_established:
@@ -379,7 +379,7 @@ class Agent:
             case effects.SendProof():
                 credentials = self._credentials() if self._credentials else None
                 node, key = self._settings.node, self._encryption_key
-                proof = await prove(send, node, self.run_id, self._identity, key, credentials)
+                proof = await build_proof(send, node, self.run_id, self._identity, key, credentials)
                 return _build_request(proof=proof)
             case effects.SendReplayChunk():
                 return _build_request(

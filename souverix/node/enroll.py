@@ -13,7 +13,7 @@ from souverix.join.listener import PinnedRoots
 from souverix.join.token import MAX_FILE_CHARACTERS, find_token
 from souverix.node.errors import SettingsInvalid, StateUnavailable
 from souverix.node.link.addresses import AddressBook
-from souverix.node.link.joining import enroll_into, pinned_roots, recover_in
+from souverix.node.link.joining import enroll_into, load_pinned_roots, recover_in_directory
 from souverix.node.settings import (
     Settings,
     load_settings,
@@ -137,7 +137,7 @@ def enroll(
         )
         fingerprint, pinned = root_fingerprint or ("" if roots else embedded_fingerprint), None
         if fingerprint or roots:
-            pinned = pinned_roots(directory, fingerprint, roots)
+            pinned = load_pinned_roots(directory, fingerprint, roots)
         ensure_tpm_certificate(tpm_device, settings, directory, pinned, secret, replace, wait_s)
         return
     if not settings.node:
@@ -150,7 +150,7 @@ def enroll(
             "or run `souverix-node recover` to renew an expired certificate"
         )
     secret, token_fingerprint = _read_token(token, token_file)
-    pinned = pinned_roots(
+    pinned = load_pinned_roots(
         directory, root_fingerprint or ("" if roots else token_fingerprint), roots
     )
     is_relay = bool(settings.listen)
@@ -213,7 +213,7 @@ def ensure_tpm_certificate(
         raise StateUnavailable(
             f"no TPM found at {device}; enable the TPM in the firmware or specify its path with --tpm-device"
         )
-    trust = credentials or pinned or pinned_roots(directory, "", None)
+    trust = credentials or pinned or load_pinned_roots(directory, "", None)
     asyncio.run(enroll_by_tpm(device, settings, paths, trust, token, wait_s))
 
 
@@ -247,9 +247,11 @@ def recover(config: Path | None, timeout_s: float, root_fingerprint: str, **opti
     """
     settings, directory = _load_certificate_settings(config, options)
     if root_fingerprint:
-        root_fingerprint = pinned_roots(directory, root_fingerprint, None).fingerprint
+        root_fingerprint = load_pinned_roots(directory, root_fingerprint, None).fingerprint
     addresses = AddressBook(settings).enrollment
-    asyncio.run(recover_in(directory, addresses, timeout_s, settings.state_dir, root_fingerprint))
+    asyncio.run(
+        recover_in_directory(directory, addresses, timeout_s, settings.state_dir, root_fingerprint)
+    )
 
 
 def _load_certificate_settings(

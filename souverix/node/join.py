@@ -20,7 +20,7 @@ from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.join.token import Token, read_token_options, token_options
 from souverix.node.enroll import ensure_tpm_certificate, tpm_options
 from souverix.node.errors import SettingsInvalid
-from souverix.node.link.joining import enroll_into, own_controller, pinned_roots
+from souverix.node.link.joining import enroll_into, find_own_controller, load_pinned_roots
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import is_running, link_status
 from souverix.node.storage.state_format import check_state_format
@@ -155,7 +155,9 @@ def join(
         config.parent.mkdir(parents=True, exist_ok=True)
         directory = files.certificate.parent
         if join_token is None:
-            root = pinned_roots(directory, root_fingerprint, None) if root_fingerprint else None
+            root = (
+                load_pinned_roots(directory, root_fingerprint, None) if root_fingerprint else None
+            )
             ensure_tpm_certificate(tpm_device, settings, directory, root, "", replace, wait_s)
         elif uses_tpm:
             ensure_tpm_certificate(
@@ -285,7 +287,9 @@ def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence
 def _is_ca_replaced(credentials: Credentials, enrollment: Sequence[str]) -> bool:
     """Returns whether the controller is reachable and has replaced the CA that issued the certificate."""
     try:
-        return must_renew(credentials, asyncio.run(own_controller(enrollment, credentials)).bundle)
+        return must_renew(
+            credentials, asyncio.run(find_own_controller(enrollment, credentials)).bundle
+        )
     except (JoinRefused, JoinUnavailable):
         return False  # The agent reports connection problems when it starts.
 

@@ -1,4 +1,4 @@
-"""The command line of `souverix-node`: options, help and subcommands."""
+"""The `souverix-node` command line."""
 
 from __future__ import annotations
 
@@ -40,113 +40,121 @@ if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
 
 
-def named_values(_context: object, _option: object, values: Sequence[str]) -> dict[str, str]:
+def parse_named_values(_context: object, _option: object, values: Sequence[str]) -> dict[str, str]:
     """Parses the values of a repeated NAME=VALUE option. Raises `click.BadParameter`."""
     pairs = [value.partition("=") for value in values]
     if any(not name or not equals for name, equals, _ in pairs):
-        raise click.BadParameter("write NAME=VALUE, as in rack=12")
+        raise click.BadParameter("expected NAME=VALUE, for example rack=12")
     return {name: value for name, _, value in pairs}
 
 
-#: The options that describe a node and its controller, for this program and the fleet simulator.
+#: Node and controller options, shared with the fleet simulator.
 node_options = combined(
     option(
         "--config FILE",
-        "TOML file with the same settings; options here go before it.",
+        "TOML configuration file. Command-line options take precedence.",
         type=click.Path(path_type=Path),
     ),
     option(
         "--controller HOST:PORT[,…]",
-        "Replicas of the controller, or relays, tried in turn. Without --tls loopback only. May be repeated.",
+        "Controller replica or relay addresses, tried in order. Must be loopback without --tls. Repeatable.",
         "controllers",
         multiple=True,
         callback=split_addresses,
     ),
     option(
         "--enrollment HOST:PORT[,…]",
-        "Enrollment listeners, where the certificate is recovered if it ended while the node was away.",
+        "Enrollment listener addresses, used to recover a certificate that expired while the node "
+        "was offline.",
         multiple=True,
         callback=split_addresses,
     ),
     option(
         "--state-dir DIR",
-        "Where backlog, ledger and configuration are kept. Made if missing.",
+        "Directory for the report backlog, command ledger and applied configuration. Created if missing.",
         type=click.Path(),
     ),
     option(
         "--tls DIR",
-        "Directory of identity.pem and roots.pem: dial by mutual TLS. The certificate is renewed in time. "
-        "[in clear, on loopback only]",
+        "Directory that contains identity.pem and roots.pem. Enables mTLS and automatic certificate "
+        "renewal. [default: plaintext, loopback only]",
     ),
-    option("--component-type NAME", "Name of a component that has no updater. [app]"),
-    option("--software-version TEXT", "Reported version of that component."),
+    option(
+        "--component-type NAME",
+        "Name of an unmanaged component (one without an updater) to report. [default: app]",
+    ),
+    option("--software-version TEXT", "Version to report for the unmanaged component."),
     option(
         "--measure PATH",
-        "File whose content the node attests (docs/security/hardware.md). May be repeated.",
+        "File to include in the node's attestation (see docs/security/hardware.md). Repeatable.",
         "measured_files",
         multiple=True,
     ),
-    option("--boot-log PATH", "Boot log that the node's TPM attests. [the kernel's]"),
+    option("--boot-log PATH", "Measured boot log for TPM attestation. [default: the kernel's log]"),
     option(
         "--connect-interval SECONDS",
-        "Connect only at intervals, and leave when nothing is left to do. Not for relays. [stay connected]",
+        "Connect at this interval and disconnect when idle. Not supported for relays. [default: stay "
+        "connected]",
         "connect_interval_s",
         type=float,
     ),
     option(
         "--heartbeat SECONDS",
-        f"Heartbeat interval where the controller names none. [{DEFAULT_HEARTBEAT_S:g}]",
+        f"Heartbeat interval to use if the controller does not set one. [default: {DEFAULT_HEARTBEAT_S:g}]",
         "heartbeat_s",
         type=float,
     ),
     option(
         "--report-interval SECONDS",
-        "Time between two inspections of the node. Changes are reported; an applied configuration at once. "
-        f"[{DEFAULT_REPORT_INTERVAL_S:g}]",
+        "Interval for checking the node for changes to report. Applied configuration is reported "
+        f"immediately. [default: {DEFAULT_REPORT_INTERVAL_S:g}]",
         "report_interval_s",
         type=float,
     ),
     option(
         "--max-report-age SECONDS",
-        f"Report the state again after this time, even if nothing has changed. [{DEFAULT_MAX_REPORT_AGE_S:g}]",
+        "Report the state at least this often, even if it has not changed. [default: "
+        f"{DEFAULT_MAX_REPORT_AGE_S:g}]",
         "max_report_age_s",
         type=float,
     ),
     option(
         "--log-level",
-        "Least important events that are logged.",
+        "Minimum log level.",
         type=click.Choice(["info", "warning", "error"]),
         default="info",
     ),
 )
 _otlp_option = option(
     "--otlp-endpoint URL",
-    "Where traces and metrics are sent, such as http://127.0.0.1:4317; more in [telemetry] of the file. [nowhere]",
+    "OTLP endpoint for traces and metrics, such as http://127.0.0.1:4317. See also [telemetry] in "
+    "the configuration file. [default: disabled]",
 )
 _event_socket_option = option(
     "--event-socket PATH",
-    "Unix socket on which programs of this host send events, as `observe` does. [none]",
+    "Unix socket for receiving events from local processes, such as `souverix-node observe`. "
+    "[default: disabled]",
 )
 
 
 STATE_DIR = "/var/lib/souverix-node"
-"""The state directory of the agent's service."""
+"""The packaged agent service's state directory."""
 
 CHECK_PAUSE_S = 0.5
-"""Pause between two checks of `status --check --wait`."""
+"""Poll interval for `status --check --wait`."""
 
 
-class Program(DeferringGroup):
-    """The program. If a command fails, it prints the cause in one line."""
+class NodeCommandGroup(DeferringGroup):
+    """The top-level command group, which prints failures as one-line errors."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Runs as the process. After channels with a key in a TPM, it does not wait for gRPC's threads at its end."""
+        """Runs the CLI. If any channel used a TPM key, exits without waiting for gRPC's threads."""
         try:
             return super().__call__(*args, **kwargs)
-        except BaseException as end:
+        except BaseException as error:
             if not signing_channels():
                 raise
-            code = end.code or 0 if isinstance(end, SystemExit) else None
+            code = error.code or 0 if isinstance(error, SystemExit) else None
             try:
                 if not isinstance(code, int):
                     traceback.print_exc()
@@ -160,28 +168,29 @@ class Program(DeferringGroup):
 
 
 @click.group(
-    cls=Program, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
+    cls=NodeCommandGroup,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(AGENT_VERSION, prog_name="souverix-node")
 def main() -> None:
     """The Souverix node agent.
 
-    It keeps one stream to the controller of its domain: it says who it is, sends signs of life and reports, and
-    carries out commands. Reports and results wait in the state directory while no controller answers, and are
-    sent in order when one does.
+    The agent maintains a single stream to its domain's controller, over which it sends heartbeats and reports and
+    receives commands. While the controller is unreachable, reports and command results are buffered in the state
+    directory and sent in order after reconnecting.
 
     \b
-    Make this host a node, with a token, once:
+    Join this host as a node (one-time setup):
       souverix-node join --token-file edge-7.token
-    Report this host to a controller:
+    Run the agent:
       souverix-node run --node edge-7 --controller 127.0.0.1:7443 --state-dir /var/lib/souverix-node
-    See what the agent knows, also while it runs:
+    Show the agent's status:
       souverix-node status
-    Find out why it does not reach its controller:
+    Diagnose connection problems:
       souverix-node doctor
-    Tell the agent about an event:
+    Record an event:
       souverix-node observe backup_failed "no space left" --program backup --severity error
-    Carry many nodes to their controller over one stream:
+    Relay many nodes to their controller over one stream:
       souverix-node relay --node relay-7 --listen 127.0.0.1:7600 --controller 127.0.0.1:7443 --state-dir /var/lib/relay
     """
 
@@ -191,44 +200,46 @@ for command in (join, enroll, recover):
 
 
 @main.command()
-@option("--node ID", "Id of this node. [that of the state directory, or of the certificate]")
+@option("--node ID", "Node ID. [default: from the state directory or the certificate]")
 @_otlp_option
 @_event_socket_option
 @node_options
 def run(config: Path | None, log_level: str, **options: Any) -> None:
-    """Be the agent of this host until SIGTERM or SIGINT.
+    """Run the agent until SIGTERM or SIGINT.
 
-    Starts whether or not a controller answers. Of several addresses the one that answers as leader is kept.
+    The agent starts even if no controller is reachable. Given several addresses, it connects to the leader.
     """
     set_up_logs(log_level)
     asyncio.run(run_node(load_settings(config, options, *AGENT_REQUIRES), config))
 
 
 @main.command()
-@option("--node ID", "Id of the relay's own node. Required.")
-@option("--listen HOST:PORT", "Where agents dial the relay. Without --tls loopback only. Required.")
+@option("--node ID", "Node ID of the relay. Required.")
+@option(
+    "--listen HOST:PORT",
+    "Address to listen on for agents. Must be loopback without --tls. Required.",
+)
 @option(
     "--enrollment-listen HOST:PORT",
-    "Where machines of the site enroll, and recover expired certificates. Needs --enrollment. [nowhere]",
+    "Address to listen on for enrollment and certificate recovery. Requires --enrollment. [default: disabled]",
 )
 @_otlp_option
 @_event_socket_option
 @node_options
 def relay(config: Path | None, log_level: str, **options: Any) -> None:
-    """Carry the streams of many nodes to their controller over one, until SIGTERM or SIGINT.
+    """Run a relay that multiplexes many nodes over one controller stream, until SIGTERM or SIGINT.
 
-    Agents dial it as they would dial the controller (--controller HOST:PORT of the relay). It passes on what both
-    say and answers nothing itself. While its controller cannot be reached, it keeps the reports that nodes hand over,
-    and brings them first when it can be reached again. Its own host is a node too, of kind relay, that comes by
-    the same way.
+    Point the agents' --controller option at the relay. The relay forwards frames in both directions and cannot issue
+    commands or acknowledge reports itself. While the controller is unreachable, the relay buffers the nodes' reports
+    and delivers them first after reconnecting. The relay's host also appears as a node, of kind relay.
 
     \b
-    A relay for a site, and an agent behind it:
+    Run a relay for a site, and an agent behind it:
       souverix-node relay --node relay-7 --listen 127.0.0.1:7600 --controller 127.0.0.1:7443 --state-dir /var/lib/relay
       souverix-node run --node edge-7 --controller 127.0.0.1:7600 --state-dir /var/lib/souverix-node
     """
     set_up_logs(log_level)
-    from souverix.node.relay.process import run_relay  # An agent would keep it in its memory.
+    from souverix.node.relay.process import run_relay  # Imported lazily to save agent memory.
 
     asyncio.run(run_relay(load_settings(config, options, *RELAY_REQUIRES)))
 
@@ -236,33 +247,36 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
 @main.command()
 @option(
     "--state-dir DIR",
-    "The state directory of the agent.",
+    "Agent state directory.",
     type=click.Path(path_type=Path),
     default=STATE_DIR,
     show_default=True,
 )
-@option("--json", "For programs: one JSON list.", "as_json")
+@option("--json", "Print the status as a JSON list.", "as_json")
 @option(
     "--check",
-    "Only say whether the agent of this installation runs, and is linked now or between two visits. If not, the exit "
-    "code is 1. For an updater (SOUVERIX_COMPONENT is set), it is enough that it was linked once.",
+    "Run a health check: exit with code 1 unless the installed agent is running and is either "
+    "connected or between scheduled connections. When run by an updater (SOUVERIX_COMPONENT is set), "
+    "having connected once is enough.",
     "only_check",
 )
 @option(
     "--wait SECONDS",
-    "With --check: wait until it is so, at most so long.",
+    "With --check, how long to wait for the agent to become healthy.",
     "wait_s",
     type=click.FloatRange(min=0),
     default=0.0,
 )
 def status(state_dir: Path, as_json: bool, only_check: bool, wait_s: float) -> None:
-    """Print what a state directory knows: node, link, keys, fence, backlog, ledger, configuration."""
+    """Show the agent's status: node, link, keys, fence, backlog, command ledger and configuration."""
     if only_check:
-        until_s = time.monotonic() + wait_s
-        while not (found := _check(state_dir)).is_in_order and time.monotonic() < until_s:
+        deadline_s = time.monotonic() + wait_s
+        while (
+            not (health := _check_health(state_dir)).is_in_order and time.monotonic() < deadline_s
+        ):
             time.sleep(CHECK_PAUSE_S)
-        click.echo(found.message)
-        sys.exit(not found.is_in_order)
+        click.echo(health.message)
+        sys.exit(not health.is_in_order)
     nodes = read_status(state_dir)
     if as_json:
         click.echo(json.dumps(nodes, indent=2))
@@ -271,32 +285,45 @@ def status(state_dir: Path, as_json: bool, only_check: bool, wait_s: float) -> N
             click.echo("\n".join(lines(node)))
 
 
-def _check(state_dir: Path) -> LinkStatus:
-    """Returns whether the agent is in order, also if it has not begun yet."""
+def _check_health(state_dir: Path) -> LinkStatus:
+    """Returns the agent's health. An agent that has not started yet is unhealthy."""
     try:
         problem = problem_in(state_dir)
     except (StateDirUnusable, StateUnavailable) as error:
         return LinkStatus(False, str(error))
     if "SOUVERIX_COMPONENT" in os.environ:
-        # An outage must neither degrade the component nor prevent the way back (decision 65).
-        return LinkStatus(not problem, problem or "the agent runs, and has reached its controller")
+        # Ignore the current link state, because a network outage must not degrade the component or block a rollback.
+        return LinkStatus(
+            not problem, problem or "the agent is running and has connected to its controller"
+        )
     link = link_status(state_dir)
     if not link.is_in_order:
         return link
-    return LinkStatus(not problem, problem or f"in order: {link.message}")
+    return LinkStatus(not problem, problem or f"healthy: {link.message}")
 
 
 @main.command()
 @click.argument("event_type", metavar="TYPE")
 @click.argument("text", default="")
-@option("--program NAME", "Name of the program that sends it, such as backup.", required=True)
-@option("--severity", "How serious it is.", type=click.Choice(list(SEVERITIES)), default="info")
-@option("--value NAME=VALUE", "Named value.", "values", multiple=True, callback=named_values)
-@option("--socket PATH", "Where the agent listens.", default=DEFAULT_SOCKET, show_default=True)
+@option(
+    "--program NAME", "Name of the program that reports the event, such as backup.", required=True
+)
+@option("--severity", "Event severity.", type=click.Choice(list(SEVERITIES)), default="info")
+@option(
+    "--value NAME=VALUE",
+    "Key-value pair to attach to the event. Repeatable.",
+    "values",
+    multiple=True,
+    callback=parse_named_values,
+)
+@option(
+    "--socket PATH", "Path of the agent's event socket.", default=DEFAULT_SOCKET, show_default=True
+)
 def observe(socket: str, event_type: str, **fields: Any) -> None:
-    """Tell the agent of this host about an event, for the timeline of the node.
+    """Record an event on this node's timeline.
 
-    Returns when the event is stored. It reaches the controller as soon as possible, also after an outage.
+    The command returns once the local agent has stored the event. The agent delivers it to the controller as soon as
+    possible, even after an outage.
 
     \b
       souverix-node observe backup_failed "no space left on /srv" --program backup --severity error --value size_gb=3
@@ -308,17 +335,18 @@ for deferred in (
     DeferredCommand(
         "check",
         "souverix.node.diagnosis.commands:check_command",
-        "Load the settings and their files as a start would, and say what is wrong.",
+        "Validate the configuration and the files that it references.",
     ),
     DeferredCommand(
         "doctor",
         "souverix.node.diagnosis.commands:doctor_command",
-        "Go along the path to the controller, and name the first thing that is wrong, with its cure.",
+        "Diagnose the connection to the controller and suggest a fix for the first problem found.",
     ),
     DeferredCommand(
         "support-bundle",
         "souverix.node.diagnosis.commands:bundle_command",
-        "Write settings, status, the result of `doctor`, logs and versions to one file, without secrets.",
+        "Collect the configuration, status, `doctor` results, logs and versions in an archive, with "
+        "secrets redacted.",
     ),
 ):
     main.add_command(deferred)

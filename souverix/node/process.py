@@ -1,4 +1,4 @@
-"""Runs the agent of this host as a process: signals, the state directory, and the parts of the agent."""
+"""Runs the agent as a process: handles signals, opens the state directory, and starts the agent's tasks."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from souverix.node.clock import Clock
 from souverix.node.errors import SettingsInvalid
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.link.addresses import AddressBook
-from souverix.node.link.certificates import AgentCertificate, certificate_of
+from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
 from souverix.node.link.connection import new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.renewing import Renewer
-from souverix.node.link.status_socket import telling_status
+from souverix.node.link.status_socket import serve_status
 from souverix.node.link.tpm_watch import TpmWatch
 from souverix.node.link.uplink import Uplink
 from souverix.node.link.visits import Renew, keep_pause
@@ -43,51 +43,51 @@ from souverix.v1 import node_pb2, replica_pb2
 
 CHANCE = SystemRandom().random
 
-#: The kinds of certificates with which an agent runs.
+#: The certificate kinds that an agent can run with.
 AGENT_KINDS = (Kind.NODE, Kind.RELAY)
 
 
-class Stop(asyncio.Event):
-    """Ends the program once it is set."""
+class StopEvent(asyncio.Event):
+    """An event that shuts the process down when set."""
 
     is_restart = False
 
     def restart(self) -> None:
-        """Ends the program, and starts it again."""
+        """Requests a shutdown followed by a restart."""
         self.is_restart = True
         self.set()
 
 
 async def run_node(settings: Settings, settings_file: Path | None = None) -> None:
-    """Run the agent of this host until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable.
+    """Runs this host's agent until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable.
 
-    If the settings name no node, it is the one to which the state directory already belongs. Components are declared in
-    `settings_file`. If the node must wipe itself, it does only that.
+    If no node ID is configured, the ID comes from the state directory or certificate. `settings_file` declares the
+    components. If a wipe has been ordered, only the wipe runs.
     """
-    refused = asyncio.Event()
+    rejected = asyncio.Event()
 
-    async def run(state: StateDir, stop: Stop) -> None:
-        node = node_of(settings, state.nodes())
+    async def run(state: StateDir, stop: StopEvent) -> None:
+        node = resolve_node_id(settings, state.nodes())
         state.claim(node)
         certificate = None
         if settings.tls is not None:
-            certificate = certificate_of(settings.tls, node, AGENT_KINDS)
-        book = AddressBook(replace(settings, node=node))
-        plan = DialPlan(book.controllers, CHANCE)
+            certificate = load_agent_certificate(settings.tls, node, AGENT_KINDS)
+        address_book = AddressBook(replace(settings, node=node))
+        plan = DialPlan(address_book.controllers, CHANCE)
         telemetry = start_telemetry(settings.telemetry, node, state.path)
         try:
-            agent = host_agent(
+            agent = create_host_agent(
                 replace(settings, node=node),
                 state,
                 certificate,
                 telemetry,
                 stop.restart,
                 plan,
-                lambda advertised: book.learn(advertised, plan.route),
-                refused=refused.set,
+                lambda advertised: address_book.learn(advertised, plan.route),
+                refused=rejected.set,
             )
             async with (
-                telling_status(
+                serve_status(
                     state.path, agent.link_status, settings.tls.key if settings.tls else None
                 ),
                 asyncio.TaskGroup() as tasks,
@@ -96,29 +96,32 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 if settings.takes_components and not settings.use_updater_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
-                    to_server, addresses = certificate.agent_tls, book.controllers
+                    to_server, addresses = certificate.agent_tls, address_book.controllers
                     sign = Identity(state.database, node).sign
                     renewer = Renewer(
                         certificate,
                         to_server,
                         addresses,
-                        book.enrollment,
+                        address_book.enrollment,
                         CHANCE,
-                        refused.set,
+                        rejected.set,
                         sign,
                     )
-                    watch = TpmWatch(
+                    tpm_watch = TpmWatch(
                         settings,
                         certificate,
-                        book.enrollment,
+                        address_book.enrollment,
                         sign,
                         agent.run_id,
-                        refused.set,
+                        rejected.set,
                         stop.restart,
                     )
                     renew = renewer.prepare_pause
-                    order = watch_for_order(settings, book.enrollment, certificate, refused, stop)
-                    for work in (renewer.run(stop), order, watch.run()):  # They can wait for a TPM.
+                    wipe_watch = watch_for_order(
+                        settings, address_book.enrollment, certificate, rejected, stop
+                    )
+                    # These can block on a TPM.
+                    for work in (renewer.run(stop), wipe_watch, tpm_watch.run()):
                         tasks.create_task(first_done(work, stop.wait()))
                 tasks.create_task(agent.run(stop, renew))
         finally:
@@ -126,25 +129,28 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
 
     path = Path(settings.state_dir)
     if not is_ordered(path):
-        await run_on(path, run)
+        await run_with_state_dir(path, run)
     if is_ordered(path):
         await wipe(settings, stop_on_signals())
 
 
-def node_of(settings: Settings, known: Sequence[str]) -> str:
-    """The node that the settings name, or else the state directory, or else the certificate. Raises SettingsInvalid."""
-    if not settings.node and not known and settings.tls is not None:
+def resolve_node_id(settings: Settings, stored_nodes: Sequence[str]) -> str:
+    """Returns the node ID from the settings, state directory or certificate, in that order. Raises SettingsInvalid."""
+    if not settings.node and not stored_nodes and settings.tls is not None:
         return AgentCertificate(settings.tls, EventLog()).identity.name
-    if not settings.node and len(known) != 1:
-        raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
-    return settings.node or known[0]
+    if not settings.node and len(stored_nodes) != 1:
+        raise SettingsInvalid(
+            "a node ID is required; pass --node ID or set `node` in the configuration file"
+        )
+    return settings.node or stored_nodes[0]
 
 
-async def run_on(path: Path, run: Callable[[StateDir, Stop], Awaitable[None]]) -> None:
-    """Calls `run` with the state directory, once its disk allows it, and an event that SIGTERM and SIGINT set.
+async def run_with_state_dir(
+    path: Path, run: Callable[[StateDir, StopEvent], Awaitable[None]]
+) -> None:
+    """Opens the state directory once it is writable, and calls `run` with it and a stop event for SIGTERM and SIGINT.
 
-    For a restart, it replaces this program by a new one with the same arguments and process id. So it needs no service
-    manager.
+    A restart re-executes the process with the same arguments and PID, so no service manager is required.
     """
     stop = stop_on_signals()
     state = await open_when_writable(lambda: StateDir.open(path), stop)
@@ -157,7 +163,7 @@ async def run_on(path: Path, run: Callable[[StateDir, Stop], Awaitable[None]]) -
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606 these are our own arguments
 
 
-def host_agent(
+def create_host_agent(
     settings: Settings,
     state: StateDir,
     certificate: AgentCertificate | None,
@@ -168,8 +174,9 @@ def host_agent(
     describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
     refused: Callable[[], None] = lambda: None,
 ) -> Agent:
-    """The agent of this host. `describe` adds what else runs here to the reported state. `restart`, `plan`, `learn`
-    and `refused` are those of Agent.
+    """Creates the agent for this host.
+
+    `describe` adds extra fields to the reported state. See `Agent` for `restart`, `plan`, `learn` and `on_rejected`.
     """
     tls = certificate.agent_tls if certificate else lambda: None
     uplink = Uplink(settings, state.path, tls, plan.addresses)
@@ -193,7 +200,7 @@ def host_agent(
         telemetry,
         certificate.current if certificate else None,
         DeltaFetcher(uplink.fetch, uplink.find_delta).fetch,
-        partial(_encryption_key, NodeSecrets(state.path)),
+        partial(_load_encryption_key, NodeSecrets(state.path)),
         refused,
         restart,
         uplink.prefer,
@@ -204,8 +211,8 @@ def host_agent(
     )
 
 
-def _encryption_key(secrets: NodeSecrets) -> bytes | None:
-    """The node's public key for secret values; None if the disk has none and accepts none now."""
+def _load_encryption_key(secrets: NodeSecrets) -> bytes | None:
+    """Returns the node's public key for encrypting secrets, or None if it cannot be read or created."""
     try:
         return secrets.read_or_make_key().public_key().public_bytes_raw()
     except TrustError as error:
@@ -213,9 +220,9 @@ def _encryption_key(secrets: NodeSecrets) -> bytes | None:
         return None
 
 
-def stop_on_signals() -> Stop:
-    """Returns an event that SIGTERM and SIGINT set."""
-    stop = Stop()
+def stop_on_signals() -> StopEvent:
+    """Returns an event that is set on SIGTERM or SIGINT."""
+    stop = StopEvent()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)

@@ -9,9 +9,9 @@ from pathlib import Path
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import timestamp
 from souverix.node.key_status import diagnose_key
-from souverix.node.link.fences import fence_text
+from souverix.node.link.fences import format_fence
 from souverix.node.link.link_status import LinkStatus
-from souverix.node.link.status_socket import ask_agent, ask_key_file
+from souverix.node.link.status_socket import query_key_file, query_link_status
 from souverix.node.storage.ledger import EntryState
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, Row, open_to_read
@@ -68,7 +68,7 @@ def link_status(state_dir: Path) -> LinkStatus:
     if not is_running(state_dir):
         return LinkStatus(False, _NOT_RUNNING)
     unknown = "the link is unknown: the agent does not answer; it is starting, or hangs"
-    return ask_agent(state_dir) or LinkStatus(False, unknown)
+    return query_link_status(state_dir) or LinkStatus(False, unknown)
 
 
 def is_running(state_dir: Path) -> bool:
@@ -96,7 +96,7 @@ def lines(status: Status) -> list[str]:
 
 
 def _keys(state_dir: Path) -> str:
-    if key_file := ask_key_file(state_dir):
+    if key_file := query_key_file(state_dir):
         return diagnose_key(key_file).message
     joined = TrustFiles.in_directory(state_dir / "tls").key
     return diagnose_key(joined).message if joined.exists() else "none known"
@@ -106,7 +106,7 @@ def _status(database: Database, row: Row) -> Status:
     node = row["node"]
     config = fence = None
     if row["fence"] is not None:
-        fence = fence_text(nodelink_pb2.Fence.FromString(row["fence"]))
+        fence = format_fence(nodelink_pb2.Fence.FromString(row["fence"]))
     if documents := ", ".join(json.loads(row["documents"] or "[]")):
         config = f"{documents}, applied {timestamp(row['config_time_us']).ToJsonString()}"
     states = database.rows("SELECT state FROM command WHERE node = ?", node)

@@ -23,7 +23,7 @@ import tomlkit
 from click.testing import CliRunner
 
 from souverix.fleetsim.host import SyntheticHost
-from souverix.node.logs import EventLines
+from souverix.node.logs import EventFormatter
 from souverix.v1.node_pb2 import RuntimeState
 from tests.clock import Clock, virtual_clock
 from tests.memory_channel import Machine, current_machine
@@ -150,7 +150,7 @@ class _HostLogs(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if isinstance(host := current_machine.get(), Host):
-            host.log += EventLines().format(record) + "\n"
+            host.log += EventFormatter().format(record) + "\n"
 
 
 def _current_host() -> Host:

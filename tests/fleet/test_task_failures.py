@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from controller.readmodel.store.store import Store
-from souverix.node.link.connection import Connection
+from souverix.node.link.connection import LinkConnection
 from souverix.node.relay.server import RelayServer
 from tests.fleet.fleet import Fleet
 
@@ -22,7 +22,7 @@ def test_a_relay_exits_when_its_report_writer_fails(fleet: Fleet) -> None:
 
 def test_an_agent_exits_when_its_stream_writer_fails(fleet: Fleet) -> None:
     with (
-        patch.object(Connection, "_next_frame", side_effect=RuntimeError("broken")),
+        patch.object(LinkConnection, "_next_frame", side_effect=RuntimeError("broken")),
         pytest.RaisesGroup(pytest.RaisesExc(RuntimeError, match="broken"), flatten_subgroups=True),
     ):
         fleet.add_node("edge-1")

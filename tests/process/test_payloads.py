@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.link.certificates import certificate_of
+from souverix.node.link.certificates import load_agent_certificate
 from souverix.node.work.payloads import DeltaFetcher
 from souverix.payloads.download import download, find_delta
 from souverix.payloads.errors import NoRoom, PayloadDamaged, PayloadUnavailable
@@ -76,7 +76,7 @@ class Tree:
 
     async def _fetch(self, digest: str, node: str, servers: list[str]) -> Path:
         files = TrustFiles.in_directory(self.federation.certificates.leaf(ZONE, Kind.NODE, node))
-        certificate = certificate_of(files, node, (Kind.NODE,))
+        certificate = load_agent_certificate(files, node, (Kind.NODE,))
         directory = self.federation.directory / f"payloads-{node}"
         source = partial(download, servers, certificate.agent_tls)
         fetcher = DeltaFetcher(source, partial(find_delta, servers, certificate.agent_tls))

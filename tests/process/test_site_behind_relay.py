@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.relay.enrollment import MAX_CARRIED
+from souverix.node.relay.enrollment import MAX_PROXIED
 from souverix.trust.documents import sha256_digest
 from souverix.trust.identity import Kind
 from tests import forked_programs
@@ -114,7 +114,7 @@ def test_a_site_returns_by_itself_after_all_its_certificates_have_expired_and_en
     command += ["--controller", site.enrollment, "--token", token, "--tls", str(tmp_path / "new")]
     command += ["--root-fingerprint", site.federation.certificates.root_fingerprint]
     with ExitStack() as silent:
-        for _ in range(MAX_CARRIED):
+        for _ in range(MAX_PROXIED):
             silent.enter_context(socket.create_connection(("127.0.0.1", site.port)))
         enrolled = forked_programs.run(command)
     assert enrolled.returncode == 0, enrolled.stderr

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.logs import EventLines
+from souverix.node.logs import EventFormatter
 from souverix.tasks import restart_on_failure, spawn
 from tests.clock import Clock
 
@@ -83,7 +83,7 @@ async def test_a_failure_is_logged_with_its_traceback_and_handled(
     await asyncio.wait([task])
 
     assert failures == [task.exception()]
-    (line,) = map(EventLines().format, caplog.records)
+    (line,) = map(EventFormatter().format, caplog.records)
     assert re.search("error background task failed task=fail .*Traceback.*ValueError: broken", line)
 
 

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.diagnosis.service import Service, explain_unbindable, explain_unwritable
 from souverix.node.errors import SettingsInvalid, StateDirUnusable
-from souverix.node.link.certificates import AgentCertificate, certificate_of
-from souverix.node.process import AGENT_KINDS, node_of
+from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
+from souverix.node.process import AGENT_KINDS, resolve_node_id
 from souverix.node.settings import (
     AGENT_REQUIRES,
     RELAY_REQUIRES,
@@ -80,12 +80,12 @@ def load_installation(installation: Installation) -> LoadedInstallation:
     if problem := explain_unwritable(path):
         raise StateDirUnusable(f"cannot use state directory {path}: {problem}")
     keys = _read_agent_keys(path)
-    node = node_of(settings, list(keys))
+    node = resolve_node_id(settings, list(keys))
     check_owner(path, list(keys), node)
     certificate = None
     if settings.tls is not None:
         kinds = (Kind.RELAY,) if installation.is_relay else AGENT_KINDS
-        certificate = certificate_of(settings.tls, node, kinds)
+        certificate = load_agent_certificate(settings.tls, node, kinds)
     for setting, address in listeners_of(settings).items():
         if problem := explain_unbindable(address):
             raise SettingsInvalid(f"{setting}: cannot listen on {address}: {problem}")

@@ -41,11 +41,13 @@ class Authenticator:
         self._hello = hello.SerializeToString(deterministic=True)
 
     def open(self, frame: Response) -> Response:
-        """Returns what a frame may tell the node. Raises NotAuthentic; the stream must then be left."""
+        """Verifies a frame and returns its trusted content. Raises NotAuthentic, after which the stream must be
+        closed.
+        """
         match frame.WhichOneof("kind"):
             case "sealed":
                 return self._content_of(frame.sealed)
-            # What a relay may say itself. Everything else in such a frame is dropped.
+            # A relay may originate these frames. Copy only the fields that it is allowed to set.
             case "heartbeat_ack":
                 return Response(heartbeat_ack={"ping_ms": frame.heartbeat_ack.ping_ms})
             case "goodbye":
@@ -53,54 +55,60 @@ class Authenticator:
             case "custody_offer":
                 return Response(custody_offer={})
             case kind:
-                raise NotAuthentic(f"a frame of kind {kind or 'unknown'} has no seal")
+                raise NotAuthentic(f"received an unauthenticated frame of kind {kind or 'unknown'}")
 
     def _content_of(self, sealed: nodelink_pb2.SealedFrame) -> Response:
         if self._tags is None:
             return self._challenge_in(sealed)
         if not hmac.compare_digest(sealed.seal, self._tags.next_tag(sealed.frame)):
-            raise NotAuthentic("a frame is not the next that the controller sent on this stream")
-        return _parsed(sealed.frame)
+            raise NotAuthentic(
+                "invalid authentication tag: a frame was forged, modified, dropped or reordered"
+            )
+        return _parse_frame(sealed.frame)
 
     def _challenge_in(self, sealed: nodelink_pb2.SealedFrame) -> Response:
         chain = self._controller_in(sealed)
         message = challenge_message(sealed.frame)
         if not is_signed_by_tls_key(chain.leaf.public_key(), message, sealed.seal):
             raise NotAuthentic(f"the challenge is not signed by {chain.identity.principal}")
-        frame = _parsed(sealed.frame)
+        frame = _parse_frame(sealed.frame)
         if frame.challenge.hello.SerializeToString(deterministic=True) != self._hello:
-            raise NotAuthentic("the controller has answered another hello than ours")
+            raise NotAuthentic(
+                "the controller's challenge does not match the hello that this agent sent"
+            )
         if frame.fence.controller != chain.identity.name:
-            raise NotAuthentic(f"{chain.identity.principal} shows the fence of another controller")
+            raise NotAuthentic(f"{chain.identity.principal} presented another controller's fence")
         try:
             self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, sealed.frame)
         except ValueError as error:
-            raise NotAuthentic("the challenge has no X25519 key") from error
+            raise NotAuthentic("the challenge has no valid X25519 key") from error
         return frame
 
     def _controller_in(self, sealed: nodelink_pb2.SealedFrame) -> Chain:
-        """Returns the verified chain of the frame, if it is that of the controller of the node's domain."""
-        own = self._credentials
+        """Verifies that the frame's certificate chain belongs to the node's domain controller, and returns
+        the chain.
+        """
+        credentials = self._credentials
         try:
-            presented = [parse_der(each) for each in sealed.certificates[: MAX_CHAIN + 1]]
-            # A certificate that was issued shows that its time has come, if our clock is behind.
-            now = max([datetime.now(UTC), *(each.not_valid_before_utc for each in presented)])
-            chain = verify_chain(presented, own.roots, now)
-            check_not_withdrawn(presented, own, self._withdrawn_keys)
+            presented = [parse_der(der) for der in sealed.certificates[: MAX_CHAIN + 1]]
+            # Tolerate a slow local clock: an issued certificate proves that its start time has passed.
+            now = max([datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented)])
+            chain = verify_chain(presented, credentials.roots, now)
+            check_not_withdrawn(presented, credentials, self._withdrawn_keys)
         except CertificateRefused as error:
-            raise NotAuthentic(f"the certificate of the challenge: {error}") from error
-        # The path, not the domain's name: any authority can name a domain below it like ours.
-        path = path_of(own.authorities)
+            raise NotAuthentic(f"invalid certificate in the challenge: {error}") from error
+        # Compare the full path, because any CA can create a child domain with the same name as ours.
+        path = path_of(credentials.authorities)
         if chain.identity.kind is not Kind.CONTROLLER or chain.path != path:
             raise NotAuthentic(
-                f"the challenge is of {chain.identity.principal} of {' > '.join(chain.path)}, not of the controller "
-                f"of {' > '.join(path)}"
+                f"the challenge came from {chain.identity.principal} of {' > '.join(chain.path)}, not "
+                f"from the controller of {' > '.join(path)}"
             )
         return chain
 
 
-def _parsed(raw: bytes) -> Response:
+def _parse_frame(raw: bytes) -> Response:
     try:
         return Response.FromString(raw)
     except DecodeError as error:
-        raise NotAuthentic("a sealed frame cannot be parsed") from error
+        raise NotAuthentic("cannot parse a sealed frame") from error

@@ -1,7 +1,7 @@
-"""The certificate of an agent or a relay: its files, TLS settings for each peer, and signatures with its key.
+"""Manages an agent's or relay's certificate: its files, its TLS configurations, and signing with its key.
 
-A relay also checks its agents' certificates here. This module never closes a stream. It reports when the other side has
-accepted a renewed certificate, so that the new connection is known to work before the old one is closed.
+Relays also use this module to verify their agents' certificates. It never closes a stream. Instead it signals when the
+server has accepted a renewed certificate, so that the new connection is known to work before the old one is closed.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ from souverix.trust.succession import (
 from souverix.v1.trust_pb2 import InstalledTrust, TrustBundle
 
 POLL_S = 5.0
-"""How often the files are checked, in seconds: a renewed certificate is in use within this time."""
+"""Interval in seconds for checking the files for a renewed certificate."""
 
 PROBE_TIMEOUT_S = 120.0
-"""Time limit for the other side to accept a renewed certificate. It includes a new connection over a far, full line."""
+"""Timeout for testing a renewed certificate, long enough for a congested high-latency link."""
 
 WITHDRAWN_FILE = "withdrawn-keys"
-"""Beside the roots: the hashes of the keys of withdrawn authorities, in hex, one on each line."""
+"""File next to the root CAs that lists the key hashes of withdrawn CAs, one hex hash per line."""
 
 _LEAF, _CHAIN = "x509_pem_cert", "x509_pem_cert_chain"
-"""gRPC's names for the certificates that a client presented, in PEM: its leaf, and the chain above it."""
+"""gRPC auth context keys for the client's PEM leaf certificate and the rest of its chain."""
 
 _PROBE_METHOD = "/grpc.health.v1.Health/Check"
-"""Called to learn whether a certificate is accepted. The answer itself does not matter."""
+"""The RPC used to test whether a server accepts a certificate. The response is ignored."""
 
 _REJECTED_CODES = (
     grpc.StatusCode.UNAVAILABLE,
@@ -60,71 +60,73 @@ _REJECTED_CODES = (
 
 
 class AgentCertificate:
-    """The certificate of a node or relay, read from its files. Raises SettingsInvalid if they cannot be used."""
+    """A node or relay certificate loaded from files. Raises SettingsInvalid if the files are unusable."""
 
     def __init__(self, files: TrustFiles, log: EventLog) -> None:
         self.files = files
         self._log = log
-        #: Set while the controller issues with another authority than the one of this certificate.
+        #: Set while the controller's current issuing CA differs from this certificate's issuer.
         self.is_outdated = asyncio.Event()
-        #: Set while dials fail. A rotation that this machine has missed may be the cause.
+        #: Set while connection attempts fail, which may mean that this machine missed a CA rotation.
         self.is_in_doubt = asyncio.Event()
         try:
             self._credentials = ReloadedCredentials(files)
             self.identity: Identity = self._credentials.current.identity
         except (FilesUnusable, CertificateRefused) as error:
             raise SettingsInvalid(f"tls: {error}") from error
-        #: Hashes of the keys of withdrawn authorities. Without the file, the controller tells them again.
+        #: Key hashes of withdrawn CAs. If the file is lost, the controller sends them again.
         self.withdrawn_keys: tuple[bytes, ...] = ()
         with contextlib.suppress(OSError, ValueError):
             lines = files.roots.with_name(WITHDRAWN_FILE).read_text().split()
             self.withdrawn_keys = tuple(map(bytes.fromhex, lines))
 
     def current(self) -> Credentials:
-        """The credentials in use. Reads replaced files; files that cannot be used are logged and ignored."""
+        """Returns the current credentials, reloading changed files. Invalid files are logged and ignored."""
         try:
             if self._credentials.reload():
-                until = self._credentials.current.leaf.not_valid_after_utc.isoformat()
-                self._log.info("certificate_renewed", valid_until=until)
+                expiry = self._credentials.current.leaf.not_valid_after_utc.isoformat()
+                self._log.info("certificate_renewed", valid_until=expiry)
         except TrustError as error:
             self._log.error("certificate_unreadable", cause=error)
         return self._credentials.current
 
     def agent_tls(self) -> ClientTls:
-        """For an agent: TLS settings to dial the controller of its domain, or a relay."""
+        """Returns the TLS configuration that an agent uses to connect to its controller or a relay."""
         credentials = self.current()
         return ClientTls.of(credentials, nodes_name_of(credentials.controller_name()))
 
     def to_controller(self) -> ClientTls:
-        """For a relay: TLS settings to dial the controller of its domain."""
+        """Returns the TLS configuration that a relay uses to connect to its controller."""
         credentials = self.current()
         return ClientTls.of(credentials, credentials.controller_name())
 
     def listener(self) -> grpc.ServerCredentials:
-        """For a relay: TLS settings of the listener for its agents."""
+        """Returns the server credentials for a relay's agent listener."""
         return ListenerTls(self._credentials).credentials()
 
     async def renewed(self, used: ClientTls, route: Route) -> None:
-        """Returns once there is a certificate or a root other than `used`, and the server at `route` accepts them."""
+        """Waits until the certificate or root CAs differ from `used` and the server at `route` accepts the change."""
         while True:
             await asyncio.sleep(POLL_S)
             credentials = self.current()
             if (credentials.chain_pem, credentials.roots_pem) == (used.chain_pem, used.roots_pem):
                 continue
-            fresh = ClientTls.of(credentials, used.server_name)
-            if await _is_accepted(fresh, route):
+            renewed_tls = ClientTls.of(credentials, used.server_name)
+            if await _is_accepted(renewed_tls, route):
                 return
             self._log.warning("certificate_rejected", controller=route.address)
 
     def replace(self, credentials: Credentials) -> None:
-        """Replaces the roots, and key and chain both or neither. Raises FilesUnusable, CertificateRefused."""
+        """Installs new credentials, replacing the key and chain atomically. Raises FilesUnusable,
+        CertificateRefused.
+        """
         check_not_withdrawn(credentials.authorities, self.current(), self.withdrawn_keys)
         write_credentials(self.files, self.current(), credentials)
         self.is_outdated.clear()
         self.current()
 
     def follow(self, bundle: TrustBundle) -> None:
-        """Takes the roots and authorities that the controller has sent. Failures are logged."""
+        """Installs the root and intermediate CAs that the controller sent. Failures are logged."""
         try:
             offered = map(parse_der, bundle.authorities)
             check_not_withdrawn(offered, self.current(), self.withdrawn_keys)
@@ -135,7 +137,7 @@ class AgentCertificate:
             self._log.error("trust_update_failed", cause=error)
 
     def refuse(self, withdrawn_keys: Sequence[bytes]) -> None:
-        """Keeps the withdrawn keys that a sealed frame has named. Failures are logged."""
+        """Stores the withdrawn CA key hashes received in an authenticated frame. Failures are logged."""
         if (keys := tuple(withdrawn_keys[:MAX_WITHDRAWN_KEYS])) != self.withdrawn_keys:
             self.withdrawn_keys, path = keys, self.files.roots.with_name(WITHDRAWN_FILE)
             try:
@@ -144,32 +146,33 @@ class AgentCertificate:
                 self._log.error("trust_update_failed", cause=error)
 
     def held(self) -> InstalledTrust:
-        """What an agent tells its controller about its trust."""
+        """Returns a summary of the installed CAs, which the agent reports to its controller."""
         return held_by(self.current(), self.withdrawn_keys)
 
     @property
     def is_replaceable(self) -> bool:
-        """Whether key and chain are in one file, so that they can be replaced together."""
+        """Whether the key and chain share one file and can therefore be replaced atomically."""
         return self.files.certificate == self.files.key
 
     def check_agent(self, context: Any, node: str = "") -> str:
-        """For a relay: the reason why the calling agent is not that of `node` in this domain; empty if it is.
+        """Verifies the client certificate of an agent that calls a relay. Returns the problem, or "" if it is valid.
 
-        Without `node`, it may be that of any node in this domain.
+        The certificate must belong to `node` or to a relay in this domain. If `node` is empty, any node in the domain
+        is accepted.
         """
-        presented = context.auth_context()
-        leaf, intermediates = presented.get(_LEAF), presented.get(_CHAIN, [b""])
+        auth_context = context.auth_context()
+        leaf, intermediates = auth_context.get(_LEAF), auth_context.get(_CHAIN, [b""])
         if not leaf:
-            return "no certificate was shown"
-        own = self._credentials.current
+            return "no client certificate was presented"
+        credentials = self._credentials.current
         try:
             certificates = dict.fromkeys(parse_pem(leaf[0] + intermediates[0]))
-            chain = verify_chain(tuple(certificates), own.roots, datetime.now(UTC))
-            # Compare the path, not the authority. While the domain's authority is replaced, leaves of both are
-            # presented. The controller decides which of them are valid: it gets the certificate that vouches for the
-            # agent's key.
-            if chain.path != own.path:
-                return f"{chain.identity} was issued by way of {' > '.join(chain.path)}, not {' > '.join(own.path)}"
+            chain = verify_chain(tuple(certificates), credentials.roots, datetime.now(UTC))
+            # Compare the domain path rather than the issuer, because agents present certificates from both CAs during a
+            # rotation. The controller decides which are valid when it checks the certificate that endorses the agent
+            # key.
+            if chain.path != credentials.path:
+                return f"{chain.identity} was issued under {' > '.join(chain.path)}, not {' > '.join(credentials.path)}"
         except CertificateRefused as error:
             return str(error)
         identity = chain.identity
@@ -178,28 +181,28 @@ class AgentCertificate:
             node or identity.name,
         ):
             return ""
-        return f"the certificate is of {identity.principal}, not of {node or 'a node'}"
+        return f"the certificate belongs to {identity.principal}, not to {node or 'a node'}"
 
 
 def sign_key_binding(credentials: Credentials, message: bytes) -> nodelink_pb2.KeyBinding:
-    """Signs a message with the key of a certificate."""
+    """Signs a key binding message with the certificate's private key."""
     return nodelink_pb2.KeyBinding(
         certificate=to_der(credentials.leaf), signature=sign_with_tls_key(credentials.key, message)
     )
 
 
 def caller_key_hash(context: Any) -> bytes:
-    """Returns the SHA-256 of the public key of a caller that has passed `check_agent`."""
+    """Returns the SHA-256 hash of the caller's public key. The caller must have passed `check_agent`."""
     return key_hash_of(parse_pem(context.auth_context()[_LEAF][0])[0])
 
 
-def certificate_of(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> AgentCertificate:
-    """The certificate of a node or relay. Raises SettingsInvalid if it belongs to another name or kind."""
+def load_agent_certificate(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> AgentCertificate:
+    """Loads a node or relay certificate. Raises SettingsInvalid if its name or kind does not match."""
     certificate = AgentCertificate(files, EventLog(name))
     identity = certificate.identity
     if identity.name != name or identity.kind not in kinds:
         raise SettingsInvalid(
-            f"tls: the certificate is of {identity}, and this is {' or '.join(kinds)} {name}"
+            f"tls: the certificate belongs to {identity}, expected {' or '.join(kinds)} {name}"
         )
     return certificate
 

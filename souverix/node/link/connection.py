@@ -1,7 +1,7 @@
-"""Drives one node's link over gRPC: channel, stream and tasks.
+"""Drives a node's link state machine over gRPC, and owns the channel, stream and tasks.
 
-The link decides what to do, and the agent does it. There is one stream at a time: the old one is cancelled
-before the next is dialled.
+The state machine decides what to do, and the agent executes its effects. Only one stream is open at a time: the old
+stream is cancelled before the next is opened.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from souverix.node.link.effects import (
     SendResult,
 )
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
-from souverix.node.link.link_states import ESTABLISHED, LinkState, Trigger
+from souverix.node.link.link_states import ESTABLISHED, LinkState, LinkTrigger
 from souverix.tasks import restart_on_failure, spawn
 from souverix.tpm.errors import TpmError
 from souverix.transport.flow import SLACK_BYTES
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
-    """The options of all channels of agents and relays."""
+    """Returns the gRPC channel options for agents and relays."""
     return (
         ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.max_send_message_length", max_message_bytes),
@@ -54,34 +54,34 @@ def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
 CHANNEL_OPTIONS = channel_options(MAX_MESSAGE_BYTES)
 
 
-class Call(Protocol):
-    """A stream to a controller, with the interface of gRPC's client."""
+class LinkCall(Protocol):
+    """A stream to a controller, with the interface of a gRPC bidirectional call."""
 
     async def read(self) -> Any:
-        """The next frame, or grpc.aio.EOF. Raises grpc.aio.AioRpcError if the stream broke."""
+        """Returns the next frame or grpc.aio.EOF. Raises grpc.aio.AioRpcError if the stream failed."""
         ...
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
-        """Send a frame. Raises grpc.aio.AioRpcError or asyncio.InvalidStateError if the stream has ended."""
+        """Sends a frame. Raises grpc.aio.AioRpcError or asyncio.InvalidStateError if the stream is closed."""
         ...
 
     async def done_writing(self) -> None:
-        """Close our side of the stream."""
+        """Closes the sending side of the stream."""
         ...
 
     def cancel(self) -> Any:
-        """Cancel the stream."""
+        """Cancels the stream."""
         ...
 
 
-Dialler = Callable[[DialPlan], AbstractAsyncContextManager[Call]]
-"""Opens a stream to one of the addresses that a plan allows now."""
+Dialler = Callable[[DialPlan], AbstractAsyncContextManager[LinkCall]]
+"""Opens a stream to one of the addresses that the dial plan currently allows."""
 
 
 def new_dialler(certificate: AgentCertificate | None) -> Dialler:
-    """Opens each stream on its own connection, by mutual TLS; without a certificate in clear, on this machine only.
+    """Returns a dialler that opens each stream on a new mTLS connection, or in plaintext if there is no certificate.
 
-    A stream is cancelled once a renewed certificate has been accepted on another connection.
+    A stream is cancelled as soon as the server has accepted a renewed certificate on a separate connection.
     """
     dialer = Dialer(CHANNEL_OPTIONS)
     has_failed = False
@@ -89,14 +89,14 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
     async def connect(addresses: Sequence[str], tls: ClientTls | None) -> Connected:
         nonlocal has_failed
         if has_failed and tls and tls.tpm_keys:
-            await _check_both_ends(tls.tpm_keys, addresses)
+            await _check_server_and_tpm(tls.tpm_keys, addresses)
         has_failed = True
         connection = await dialer.open(addresses, tls)
         has_failed = False
         return connection
 
     @asynccontextmanager
-    async def dial(plan: DialPlan) -> AsyncIterator[Call]:
+    async def dial(plan: DialPlan) -> AsyncIterator[LinkCall]:
         tls = certificate.agent_tls() if certificate else None
         call = DialledCall(plan, dialer, connect(plan.next().addresses, tls), open_stream)
 
@@ -121,33 +121,40 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
     return dial
 
 
-async def _check_both_ends(keys: NodeKeys, addresses: Sequence[str]) -> None:
-    """Raises `Unreachable` unless a listener answers and the TPM has the keys.
+async def _check_server_and_tpm(keys: NodeKeys, addresses: Sequence[str]) -> None:
+    """Raises `Unreachable` unless a server responds and the TPM keys work.
 
-    It needs no channel. An outage would make thousands, and gRPC loses memory with each that has a key in a TPM.
+    This check creates no gRPC channel. gRPC leaks memory for every channel that uses a TPM key, and retries during an
+    outage would create thousands.
     """
     async with Dialer() as dialer:
         await dialer.certificate(addresses)
     try:
         await keys.tpm.run(keys.check)
     except TpmError as error:
-        raise Unreachable({"this node's key": str(error)}, timed_out=False) from error
+        raise Unreachable({"node key": str(error)}, timed_out=False) from error
 
 
-def open_stream(channel: grpc.aio.Channel) -> Call:
+def open_stream(channel: grpc.aio.Channel) -> LinkCall:
     """Opens a node's stream on a channel."""
-    call: Call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
+    call: LinkCall = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
     return call
 
 
 @dataclass(eq=False)
-class Connection:
-    """One node's connection to its controller, kept open until it is told to stop.
+class LinkConnection:
+    """Keeps a node connected to its controller until it is stopped.
 
-    `apply` carries out an effect of the link; it raises StateUnavailable, SequenceReset, ReplayRefused. `fetch`
-    returns the frame for a permission, or None if there is nothing to send; it raises StateUnavailable. `signed` signs
-    a frame if the link requires it. `opened` returns what an incoming frame may tell the node; it raises NotAuthentic.
-    `refused` is called if the controller does not accept the node's identity.
+    Attributes:
+        link: The link state machine.
+        apply: Executes a link effect. May raise StateUnavailable, SequenceReset or ReplayRefused.
+        build_frame: Returns the frame for a send permission, or None if there is nothing to send. May raise
+            StateUnavailable.
+        sign_frame: Signs an outgoing frame if the link requires it.
+        open_frame: Verifies an incoming frame and returns its trusted content. May raise NotAuthentic.
+        clock: The time source.
+        dial: Opens a new stream.
+        on_rejected: Called when the controller rejects the node's identity.
     """
 
     link: Link
@@ -156,7 +163,7 @@ class Connection:
     signed: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
     opened: Callable[[nodelink_pb2.ConnectResponse], nodelink_pb2.ConnectResponse]
     clock: Clock
-    dial: Callable[[], AbstractAsyncContextManager[Call]]
+    dial: Callable[[], AbstractAsyncContextManager[LinkCall]]
     refused: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
@@ -165,16 +172,16 @@ class Connection:
         self._state_changed = asyncio.Event()
 
     def wake_writer(self) -> None:
-        """Wake the writer: a report or a result is ready."""
+        """Wakes the writer task because a report or result is ready."""
         self._to_send.set()
 
     def end_visit(self, pause_s: float) -> None:
-        """Close the stream, and dial again after a pause."""
+        """Closes a scheduled connection and reconnects after `pause_s` seconds."""
         self._apply_all(self.link.end_visit(pause_s, self._now_s()))
         self._state_changed.set()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Dial again and again until `stop` is set; then say goodbye."""
+        """Connects and reconnects until `stop` is set, then sends a goodbye."""
         stopper = spawn(restart_on_failure(lambda: self._stop_when(stop)), on_failure=None)
         try:
             while self.link.state is not LinkState.STOPPED:
@@ -199,7 +206,8 @@ class Connection:
             watcher = asyncio.create_task(self._watch())
             try:
                 await asyncio.wait({reader, watcher}, return_when=asyncio.FIRST_COMPLETED)
-                if reader.cancelled():  # So a read ends if the dialler has cancelled the call.
+                # The dialler cancelled the call after a certificate renewal.
+                if reader.cancelled():
                     self._apply_all(self.link.redial(CERTIFICATE_RENEWED, self._now_s()))
                 if self.link.state is LinkState.STOPPED:
                     await asyncio.wait({reader}, timeout=self.link.closing_timeout_s)
@@ -212,8 +220,8 @@ class Connection:
             if isinstance(result, Exception):
                 raise result
 
-    async def _read(self, call: Call) -> None:
-        """Hand frames to the link until the stream ends or the link leaves it."""
+    async def _read(self, call: LinkCall) -> None:
+        """Passes incoming frames to the link until either side closes the stream."""
         detail = "the controller closed the stream"
         try:
             while (frame := await call.read()) is not grpc.aio.EOF:
@@ -225,15 +233,15 @@ class Connection:
                 if self.link.state is LinkState.DISCONNECTED:
                     return
         except NotAuthentic as error:
-            self._leave(Trigger.NOT_AUTHENTIC, str(error))
+            self._leave(LinkTrigger.NOT_AUTHENTIC, str(error))
         except grpc.aio.AioRpcError as error:
             detail = f"{error.code().name} {error.details()}"
             if error.code() is grpc.StatusCode.UNAUTHENTICATED:
                 self.refused()
-        self._leave(Trigger.STREAM_ENDED, detail)
+        self._leave(LinkTrigger.STREAM_ENDED, detail)
 
-    async def _write(self, call: Call) -> None:
-        """Send what the link permits until it leaves the stream. `_read` reports how the stream ended."""
+    async def _write(self, call: LinkCall) -> None:
+        """Sends the frames that the link permits until the stream closes. Stream errors are reported by `_read`."""
         try:
             while self.link.state not in (LinkState.DISCONNECTED, LinkState.STOPPED):
                 self._to_send.clear()
@@ -250,35 +258,40 @@ class Connection:
             return
 
     async def _watch(self) -> None:
-        """Call the link's `tick`, so that it notices silence. Returns when the link has left the stream."""
+        """Calls `Link.tick` so that the link detects timeouts. Returns when the link has closed the stream."""
         while self.link.state not in (LinkState.DISCONNECTED, LinkState.STOPPED):
             self._apply_all(self.link.tick(self._now_s()))
             await self._wait_for_change()
 
     async def _next_frame(self) -> nodelink_pb2.ConnectRequest | None:
-        """The most urgent frame, or None. It is noted as sent before it leaves, because the answer may come at once."""
+        """Returns the highest-priority frame to send, or None.
+
+        The frame is recorded as sent before it is written, because the reply may arrive immediately.
+        """
         now_s, flow = self._now_s(), self.link.flow
         if self.link.state in ESTABLISHED and (frame := flow.next_frame(now_s)) is not None:
             return frame
         try:
             for send in self.link.sendable(now_s):
-                frame = await self.fetch(send)  # Only a proof waits, for a TPM.
+                frame = await self.fetch(send)  # Suspends only while a TPM signs a proof.
                 now_s = self._now_s()
                 if frame is None:
                     self.link.drop(send)
                     continue
-                overtakes = isinstance(send, SendResult) and flow.is_sending
-                if overtakes and frame.ByteSize() > SLACK_BYTES:
+                skips_queue = isinstance(send, SendResult) and flow.is_sending
+                if skips_queue and frame.ByteSize() > SLACK_BYTES:
                     return None
                 if not isinstance(send, SendGoodbye):
                     chunk = frame.replay_chunk
-                    last = frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
+                    last_sequence = (
+                        frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
+                    )
                     is_end = bool(chunk.signature)
-                    self.link.sent(send, now_s, last, is_end=is_end)
-                is_urgent = overtakes or isinstance(send, SendHeartbeat | SendGoodbye)
+                    self.link.sent(send, now_s, last_sequence, is_end=is_end)
+                is_urgent = skips_queue or isinstance(send, SendHeartbeat | SendGoodbye)
                 return frame if is_urgent else flow.send(frame, now_s)
         except StateUnavailable as error:
-            self._leave(Trigger.OWN_FAILURE, str(error))
+            self._leave(LinkTrigger.OWN_FAILURE, str(error))
         return None
 
     def _apply_all(self, effects: list[Effect]) -> None:
@@ -286,21 +299,21 @@ class Connection:
             for effect in effects:
                 self.apply(effect)
         except StateUnavailable as error:
-            self._leave(Trigger.OWN_FAILURE, str(error))
+            self._leave(LinkTrigger.OWN_FAILURE, str(error))
         except (SequenceReset, ReplayRefused) as error:
-            self._leave(Trigger.PROTOCOL_BROKEN, str(error))
+            self._leave(LinkTrigger.PROTOCOL_BROKEN, str(error))
 
-    def _leave(self, trigger: Trigger, detail: str) -> None:
+    def _leave(self, trigger: LinkTrigger, detail: str) -> None:
         for effect in self.link.leave(trigger, detail, self._now_s()):
             self.apply(effect)
         self._state_changed.set()
 
     async def _wait_for_change(self) -> None:
-        """Wait until the link may have something to do: at its deadline, or when its state may have changed."""
+        """Waits until the link's next deadline or a possible state change."""
         self._state_changed.clear()
         if self.link.state is not LinkState.STOPPED:
             await self._until(self._state_changed, self.link.deadline_s())
 
     async def _until(self, event: asyncio.Event, deadline_s: float) -> None:
-        left_s = max(deadline_s - self._now_s(), 0.0)
-        await wait_for_any(event, timeout_s=None if left_s == float("inf") else left_s)
+        remaining_s = max(deadline_s - self._now_s(), 0.0)
+        await wait_for_any(event, timeout_s=None if remaining_s == float("inf") else remaining_s)

@@ -1,5 +1,6 @@
-"""A stream of an agent or a relay that first has to find its listener. It joins `DialPlan`, which decides when to dial,
-and `souverix.dial`, which decides where.
+"""An agent or relay stream that can be used while its connection is still being established.
+
+It combines `DialPlan`, which decides when to dial, with `souverix.dial`, which decides which route to use.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from souverix.node.link.dialling import DialPlan
 
 
 class DialledCall:
-    """Has the interface of gRPC's call, and is usable at once, so that the caller's time limits cover the dialling.
+    """A gRPC call that connects in the background, so that the caller's timeouts also cover connection setup.
 
-    `connecting` brings the connection, and `start` opens the stream on its channel. A listener that ends the stream
-    without a welcome has refused, and the next dial goes elsewhere.
+    `connecting` yields the connection, and `start` opens the stream on its channel. If the server closes the stream
+    before sending a welcome, that is recorded as a rejection and the next dial uses another route.
     """
 
     def __init__(
@@ -31,7 +32,7 @@ class DialledCall:
     ) -> None:
         self._plan = plan
         self._dialer = dialer
-        #: None until there is one.
+        #: None until the connection is established.
         self.connection: Connection | None = None
         self.is_welcomed = False
         self._call: Any = None
@@ -43,7 +44,7 @@ class DialledCall:
         return await asyncio.shield(self._opening)
 
     async def read(self) -> Any:
-        """The next frame, or grpc.aio.EOF. Raises grpc.aio.AioRpcError."""
+        """Returns the next frame or grpc.aio.EOF. Raises grpc.aio.AioRpcError."""
         if self._call is None:
             await self.opened()
         if self.is_welcomed or self._is_refused:
@@ -69,17 +70,17 @@ class DialledCall:
         await self._call.write(request)
 
     async def done_writing(self) -> None:
-        """Closes our side of the stream. Something must have been written."""
+        """Closes the sending side of the stream. Must be called after at least one write."""
         await self._call.done_writing()
 
     def cancel(self) -> None:
-        """Cancels the stream, or the dialling."""
+        """Cancels the stream or the connection attempt."""
         self._opening.cancel()
         if self._call is not None:
             self._call.cancel()
 
     async def close(self) -> None:
-        """Cancels, and waits until the dialling has ended. The connection is left to its owner."""
+        """Cancels the call and waits for the connection attempt to finish. The caller must close the connection."""
         self.cancel()
         await asyncio.gather(self._opening, return_exceptions=True)
         keeps_route, self._plan.keeps_route = self._plan.keeps_route, False
@@ -97,12 +98,15 @@ class DialledCall:
     def _refused(self, hint: str = "") -> None:
         self._is_refused = True
         if self.connection is not None:
-            # A leader that has asked for a pause gets it, whatever its standby says.
-            usable = "" if self._plan.is_pausing(hint) else hint
-            self._plan.has_other_route = self._dialer.refused(self.connection.route, usable)
+            # Respect the leader's retry-after delay, even if a standby redirects to it.
+            usable_hint = "" if self._plan.is_pausing(hint) else hint
+            self._plan.has_other_route = self._dialer.refused(self.connection.route, usable_hint)
 
 
 def _is_welcome(frame: Any) -> bool:
-    """With TLS, an agent's welcome is the first sealed frame after the challenge, which alone has certificates."""
+    """Returns whether a frame is the welcome.
+
+    With TLS, the welcome is the first sealed frame without certificates, because only the challenge carries them.
+    """
     kind = frame.WhichOneof("kind")
     return bool(kind == "welcome" or (kind == "sealed" and not frame.sealed.certificates))

@@ -1,12 +1,13 @@
-"""Decides when the controller is dialled next (back-off). `souverix.dial` decides at which of its addresses.
+"""Reconnect backoff: decides when to dial the controller next. `souverix.dial` decides which address to use.
 
-The module is sans-IO: time and random numbers are arguments. It does not know why a link ended, only whether it was
-steady and which pause the other side asked for.
+This module does no I/O; time and randomness are passed in. It knows only whether a closed link was stable and what
+retry delay the server requested.
 
-Within one round through the addresses, the next one is dialled almost at once, because another replica may be the
-leader. After a round without success the longest pause doubles. The pause is a random part of it ("full jitter" in
-"Exponential Backoff And Jitter", AWS 2015), so that the nodes of a zone do not all return at the same moment. Only the
-controller knows how many nodes there are, so it names the time over which they spread their attempts.
+Within a round through the addresses, the next address is dialled almost immediately, because another replica may be the
+leader. After each failed round the maximum delay doubles: 0.25 s, 0.5 s, 1 s and so on, up to 10 s. The actual delay is
+a random fraction of the maximum ("full jitter" in "Exponential Backoff And Jitter", AWS 2015), so that a zone's nodes
+do not all reconnect at once. The controller, which knows the fleet size, also provides a window over which nodes spread
+their attempts.
 """
 
 from __future__ import annotations
@@ -17,22 +18,22 @@ from dataclasses import dataclass
 from souverix.dial.routes import Route
 
 INITIAL_PAUSE_S = 0.25
-"""Longest pause after the first failed round. It is short, because most outages are fail-overs."""
+"""Maximum delay after the first failed round. It is short, because most outages are failovers."""
 
 MAX_PAUSE_S = 10.0
-"""Longest pause of our own back-off. An attempt that gets no answer at all adds the pauses of TCP."""
+"""Maximum backoff delay. TCP's own retransmission delays add to it when an attempt gets no response."""
 
 NEXT_ADDRESS_PAUSE_S = 0.1
-"""Longest pause before the next address of the same round, so that dead addresses cause no busy loop."""
+"""Maximum delay before the next address in the same round. It prevents a busy loop over dead addresses."""
 
 MAX_RETRY_AFTER_S = 300.0
-"""Longest retry_after accepted from a controller, so that a wrong value cannot silence a node for days."""
+"""Upper limit for a controller's retry_after, so that a bad value cannot keep a node offline for days."""
 
 MAX_SPREAD_S = 60.0
-"""Longest return_spread accepted from a controller. Beyond it, a healthy node would seem lost."""
+"""Upper limit for a controller's return_spread. With a longer delay, a healthy node would appear unreachable."""
 
 RETRY_AFTER_JITTER = 0.2
-"""Largest random addition to a retry_after, as a fraction of it. It spreads nodes that were sent away together."""
+"""Maximum jitter added to retry_after, as a fraction. It spreads out nodes that were rejected at the same time."""
 
 Chance = Callable[[], float]
 """Returns a random number in [0, 1)."""
@@ -40,25 +41,25 @@ Chance = Callable[[], float]
 
 @dataclass(frozen=True, slots=True)
 class NextDial:
-    """A monotonic time, in seconds, and the addresses that may be dialled from then on."""
+    """The addresses to dial next, and the earliest monotonic time in seconds at which to dial them."""
 
     addresses: tuple[str, ...]
     not_before_s: float
 
 
 class DialPlan:
-    """The pauses in which one node dials its controller's addresses. Their owner may change these in place."""
+    """The backoff state for one node's controller addresses. The caller may modify the address list in place."""
 
     def __init__(self, addresses: Sequence[str], chance: Chance) -> None:
         self.addresses = addresses
         self._chance = chance
-        #: The address that was reached last; while none is, the first that is dialled.
+        #: The address of the current connection, or the first candidate address while connecting.
         self.address = ""
-        #: The way of the last connection.
+        #: The route of the last connection.
         self.route: Route | None = None
-        #: Whether the round goes on after the present stream, because a route has not had its turn.
+        #: Whether the round continues after the current stream because an untried route remains.
         self.has_other_route = False
-        #: Whether the present stream has ended as planned, so that the next one takes the same route.
+        #: Whether the current stream was closed deliberately, so that the next stream uses the same route.
         self.keeps_route = False
         self._failed_rounds = 0
         self._pause_until_s = 0.0
@@ -66,22 +67,29 @@ class DialPlan:
         self._closed_until_s: dict[str, float] = {}
 
     def next(self) -> NextDial:
-        """The next dial. It leaves out the addresses that have asked for a longer pause than the others."""
+        """Returns the next dial, excluding addresses whose retry-after delay will not have expired by then."""
         at_s = min(map(self._opens_at, self.addresses))
         return NextDial(tuple(a for a in self.addresses if self._opens_at(a) <= at_s), at_s)
 
     def is_pausing(self, address: str) -> bool:
-        """Whether this is an address that the present dial leaves out."""
+        """Returns whether `address` is excluded from the next dial by a retry-after delay."""
         return address in self.addresses and address not in self.next().addresses
 
     def spread_over(self, spread_s: float) -> None:
-        """Set the time, in seconds, over which the nodes of this controller spread their attempts."""
+        """Sets the window in seconds over which the controller's nodes spread their reconnection attempts."""
         self._spread_s = min(max(spread_s, 0.0), MAX_SPREAD_S)
 
     def ended(
         self, address: str, now_s: float, *, steady: bool, retry_after_s: float | None
     ) -> None:
-        """Record that a link ended, whether it stood long enough to trust the address, and the pause asked for."""
+        """Records a closed link or failed attempt, and schedules the next dial.
+
+        Args:
+            address: The address that was dialled.
+            now_s: The current monotonic time in seconds.
+            steady: Whether the link stayed up long enough to reset the backoff.
+            retry_after_s: The delay that the server requested for this address, if any.
+        """
         if steady:
             self._failed_rounds = 0
         round_over, self.has_other_route = not self.has_other_route, False
@@ -95,14 +103,14 @@ class DialPlan:
             if steady or round_over:
                 self._pause_until_s += self._spread_s * self._chance()
         else:
-            asked_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
+            requested_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
             self._closed_until_s = {a: s for a, s in self._closed_until_s.items() if s > now_s}
-            self._closed_until_s[address] = now_s + asked_s * (
+            self._closed_until_s[address] = now_s + requested_s * (
                 1 + RETRY_AFTER_JITTER * self._chance()
             )
 
     def pause_until(self, time_s: float) -> None:
-        """Dial nothing before a time. Then begin with the present route, and without back-off."""
+        """Resets the backoff and schedules the next dial for `time_s`, over the current route."""
         self.keeps_route, self._failed_rounds = True, 0
         self._pause_until_s = time_s
 

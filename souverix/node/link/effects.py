@@ -1,11 +1,11 @@
-"""What the link tells its driver: effects to carry out, and permissions to send."""
+"""Outputs of the link state machine: effects for its driver to execute, and permissions to send frames."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.link.link_states import Trigger
+from souverix.node.link.link_states import LinkTrigger
 
 #: `LinkClosed.detail` when the agent reconnects in order to present its new certificate.
 CERTIFICATE_RENEWED = "the certificate was renewed"
@@ -20,14 +20,14 @@ class Dial:
 
 @dataclass(frozen=True, slots=True)
 class StoreFence:
-    """Effect: store this fence durably before any later effect is carried out."""
+    """Effect: persist this fence before executing any later effect."""
 
     fence: nodelink_pb2.Fence
 
 
 @dataclass(frozen=True, slots=True)
 class FrameAccepted:
-    """Effect: do what this frame of the controller says. A command was under way for at most `delay_s`."""
+    """Effect: act on this frame from the controller. For a command, `delay_s` is an upper bound on its transit time."""
 
     frame: nodelink_pb2.ConnectResponse
     delay_s: float = 0.0
@@ -35,18 +35,18 @@ class FrameAccepted:
 
 @dataclass(frozen=True, slots=True)
 class LinkClosed:
-    """Effect: close the stream. `was_established` is true if the controller had welcomed us."""
+    """Effect: close the stream. `was_established` is true if the controller had sent a welcome."""
 
     address: str
-    trigger: Trigger
+    trigger: LinkTrigger
     detail: str
     was_established: bool
 
     @property
     def may_be_refusal(self) -> bool:
-        """Whether a certificate, ours or the other side's, may be the cause. TLS gives no reason."""
-        is_refused = self.detail.startswith("LINK_END_IDENTITY")
-        return is_refused or self.trigger in (Trigger.STREAM_ENDED, Trigger.NOT_AUTHENTIC)
+        """Whether either side may have rejected a certificate. TLS failures do not report a reason."""
+        is_rejected = self.detail.startswith("LINK_END_IDENTITY")
+        return is_rejected or self.trigger in (LinkTrigger.STREAM_ENDED, LinkTrigger.NOT_AUTHENTIC)
 
 
 Effect = Dial | StoreFence | FrameAccepted | LinkClosed
@@ -59,7 +59,7 @@ class SendHello:
 
 @dataclass(frozen=True, slots=True)
 class SendProof:
-    """Permission: prove to this controller that we hold the node's key."""
+    """Permission: prove possession of the agent key to this controller."""
 
     controller: str
     nonce: bytes
@@ -67,16 +67,16 @@ class SendProof:
 
 @dataclass(frozen=True, slots=True)
 class SendReplayChunk:
-    """Permission: send the next part of the backlog, of about `max_bytes`."""
+    """Permission: send the next backlog chunk, of about `max_bytes`."""
 
     max_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class SendHeartbeat:
-    """Permission: send a heartbeat. `rtt_s` is the last measured round trip; None before the first.
+    """Permission: send a heartbeat. `rtt_s` is the last measured round-trip time, or None if there is none yet.
 
-    With a `nonce`, it asks the controller itself to answer.
+    A heartbeat with a `nonce` must be answered by the controller itself rather than a relay.
     """
 
     ping_ms: int
@@ -93,14 +93,14 @@ class SendResult:
 
 @dataclass(frozen=True, slots=True)
 class SendAttestation:
-    """Permission: send the statement for the challenge with this nonce."""
+    """Permission: send the attestation statement for the challenge with this nonce."""
 
     nonce: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class SendReport:
-    """Permission: send the first report numbered above `after`."""
+    """Permission: send the first report with a sequence number greater than `after`."""
 
     after: int
 
@@ -114,14 +114,14 @@ class SendChunk:
 
 @dataclass(frozen=True, slots=True)
 class SendLeaveRequest:
-    """Permission: ask whether the visit can end. The agent would be back after `pause_s`."""
+    """Permission: request to close a scheduled connection and reconnect after `pause_s` seconds."""
 
     pause_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class SendGoodbye:
-    """Permission: say goodbye."""
+    """Permission: send a goodbye."""
 
 
 Send = (

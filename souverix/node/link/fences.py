@@ -1,15 +1,16 @@
-"""Orders the fences of leaders, so that a node refuses the frames of a former one."""
+"""Compares leader fences, so that a node can reject frames from a former leader."""
 
 from __future__ import annotations
 
 from souverix.agent.v1 import nodelink_pb2
 
 
-def is_lower(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
-    """Whether `offered` is lower than the highest fence met. A node refuses the frames of a former leader by it.
+def is_stale_fence(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
+    """Returns whether the `offered` fence is lower than the highest fence seen, and its frame must be rejected.
 
-    The placement decides first. Within one placement only one controller may speak. So the fence of another controller
-    is lower, whatever its numbers: the tokens of two controllers come from two etcds and cannot be compared.
+    Fences are ordered by placement epoch first. Only one controller manages a node within an epoch, so another
+    controller's fence in the same epoch is always stale. Its fencing token comes from a different etcd cluster and
+    cannot be compared.
     """
     if offered.placement_epoch != highest.placement_epoch:
         return offered.placement_epoch < highest.placement_epoch
@@ -20,6 +21,6 @@ def is_lower(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
     )
 
 
-def fence_text(fence: nodelink_pb2.Fence) -> str:
-    """The fence for log lines: placement, controller, incarnation of its log, token of its lease."""
+def format_fence(fence: nodelink_pb2.Fence) -> str:
+    """Formats a fence for logging, as placement epoch/controller/log incarnation/fencing token."""
     return f"{fence.placement_epoch}/{fence.controller}/{fence.incarnation}/{fence.fencing_token}"

@@ -1,7 +1,7 @@
-"""How a machine without a valid certificate gets one from an enrollment listener: by a token, or by its old one.
+"""Obtains a certificate from an enrollment listener, using either a token or the machine's previous certificate.
 
-The key is made on this machine and stays here. It is kept while the machine waits for approval, so that the program can
-be stopped and started again.
+The private key is generated locally and never leaves the machine. It is stored while approval is pending, so that
+enrollment can resume after a restart.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from souverix.join.listener import (
 )
 from souverix.join.pending_key import KEY_FILE, TPM_KEYS_FILE, load_or_create_pending_key
 from souverix.node.errors import SettingsInvalid
-from souverix.node.link.signing import next_key, with_key
+from souverix.node.link.signing import next_key, run_with_key
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import open_to_read
 from souverix.tpm.errors import TpmError
@@ -50,33 +50,38 @@ from souverix.trust.succession import must_renew, write_credentials
 T = TypeVar("T")
 
 Sign = Callable[[bytes], bytes]
-"""Signs a message with the agent's key, which its controller has pinned."""
+"""Signs a message with the agent key that the controller has pinned."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingApproval:
-    """Somebody must first approve this machine."""
+    """The enrollment is waiting for an operator's approval."""
 
     retry_after_s: float
-    #: Why, and how it is approved. Empty: the controller does not say.
+    #: The controller's explanation of why approval is needed and how to grant it. May be empty.
     message: str = ""
 
     @classmethod
     def of(cls, pending: join_pb2.EnrollmentPending) -> PendingApproval:
-        """What a controller's answer says."""
+        """Converts the controller's response."""
         return cls(max(1.0, pending.retry_after.ToTimedelta().total_seconds()), pending.message)
 
 
-async def ask_own_controller(
+async def call_own_controller(
     addresses: Sequence[str],
-    own: files.Credentials,
-    question: Callable[[VerifiedController, Any], Awaitable[T]],
+    credentials: files.Credentials,
+    call: Callable[[VerifiedController, Any], Awaitable[T]],
     root_fingerprint: str = "",
 ) -> T:
-    """Like `call_controller`, for a machine that has a certificate. It follows the moves of its domain."""
-    roots = () if root_fingerprint else own.roots
-    pinned = PinnedRoots(roots, root_fingerprint, own.path, since=own.leaf.not_valid_before_utc)
-    return await call_controller(addresses, own.identity.domain, pinned, question)
+    """Like `call_controller`, for a machine that already has a certificate. Follows moves of the machine's domain.
+
+    The controller is verified against the root CAs in `credentials`, or against `root_fingerprint` if it is set.
+    """
+    roots = () if root_fingerprint else credentials.roots
+    pinned = PinnedRoots(
+        roots, root_fingerprint, credentials.path, since=credentials.leaf.not_valid_before_utc
+    )
+    return await call_controller(addresses, credentials.identity.domain, pinned, call)
 
 
 async def enroll(
@@ -87,40 +92,55 @@ async def enroll(
     key: TlsKey,
     is_relay: bool = False,
 ) -> IssuedChain | PendingApproval:
-    """Requests a certificate with a token; may be repeated. Raises JoinRefused, JoinUnavailable."""
+    """Requests a certificate with a token. Safe to retry. Raises JoinRefused, JoinUnavailable.
 
-    async def ask(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
+    Args:
+        addresses: Enrollment listeners, as HOST:PORT.
+        pinned: The trusted root CAs.
+        token: The token, as DOMAIN.ID.SECRET.
+        node: The ID to enroll under.
+        key: The private key to certify.
+        is_relay: Whether the machine is configured as a relay.
+    """
+
+    async def send_request(
+        verified: VerifiedController, stub: Any
+    ) -> IssuedChain | PendingApproval:
         request = join_pb2.EnrollRequest(
             token=token, node=node, request=new_csr(key), is_relay=is_relay
         )
-        answer = await call_join_method(verified.route, stub.Enroll, request)
-        if answer.HasField("pending"):
-            return PendingApproval.of(answer.pending)
+        response = await call_join_method(verified.route, stub.Enroll, request)
+        if response.HasField("pending"):
+            return PendingApproval.of(response.pending)
         return check_issued(
-            answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
+            response.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
         )
 
-    return await call_controller(addresses, token.partition(".")[0], pinned, ask)
+    return await call_controller(addresses, token.partition(".")[0], pinned, send_request)
 
 
-async def own_controller(addresses: Sequence[str], own: files.Credentials) -> VerifiedController:
-    """Returns the controller of this machine's domain, or of its successor. Raises JoinRefused, JoinUnavailable."""
+async def find_own_controller(
+    addresses: Sequence[str], credentials: files.Credentials
+) -> VerifiedController:
+    """Finds and verifies this machine's controller, following domain moves. Raises JoinRefused, JoinUnavailable."""
 
-    async def take(verified: VerifiedController, stub: Any) -> VerifiedController:
+    async def return_controller(verified: VerifiedController, stub: Any) -> VerifiedController:
         return verified
 
-    return await ask_own_controller(addresses, own, take)
+    return await call_own_controller(addresses, credentials, return_controller)
 
 
-async def signed_request(old: files.Credentials, key: TlsKey, nonce: bytes) -> tuple[bytes, bytes]:
-    """Returns the request for a certificate for `key`, and the old key's proof. Raises JoinUnavailable."""
+async def build_signed_request(
+    old: files.Credentials, key: TlsKey, nonce: bytes
+) -> tuple[bytes, bytes]:
+    """Returns a CSR for `key`, and a signature over it made with the old key. Raises JoinUnavailable."""
 
     def build() -> tuple[bytes, bytes]:
         request = new_csr(key)
         return request, sign(old.key, nonce, request)
 
     try:
-        return await with_key(old, build)
+        return await run_with_key(old, build)
     except TpmError as error:
         raise JoinUnavailable(str(error)) from error
 
@@ -132,56 +152,56 @@ async def recover(
     sign_as_agent: Sign | None = None,
     root_fingerprint: str = "",
 ) -> IssuedChain:
-    """Has a certificate issued again, for `key`. It may have expired, or its domain may have moved.
+    """Obtains a new certificate for `key` after the old certificate expired or its domain moved.
 
-    If its authority is withdrawn, this needs `sign_as_agent`. `root_fingerprint` names a root to trust in place of the
-    old ones. Raises JoinRefused, JoinUnavailable.
+    `sign_as_agent` is required if the old certificate's CA was withdrawn. `root_fingerprint` selects a root CA to trust
+    instead of the old roots. Raises JoinRefused, JoinUnavailable.
     """
 
-    async def ask(verified: VerifiedController, stub: Any) -> IssuedChain:
+    async def send_request(verified: VerifiedController, stub: Any) -> IssuedChain:
         route, identity = verified.route, old.identity
         challenge = await call_join_method(
             route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest()
         )
-        request, signature = await signed_request(old, key, challenge.nonce)
+        request, signature = await build_signed_request(old, key, challenge.nonce)
         call_request = join_pb2.RecoverCertificateRequest(
             certificate=to_der(old.leaf),
             request=request,
             nonce=challenge.nonce,
             signature=signature,
         )
-        if sign_as_agent is not None and _has_other_authority(old, verified):
+        if sign_as_agent is not None and _has_ca_changed(old, verified):
             call_request.agent_signature = sign_as_agent(
                 pinned_key_message(challenge.nonce, request)
             )
-        answer = await call_join_method(route, stub.RecoverCertificate, call_request)
+        response = await call_join_method(route, stub.RecoverCertificate, call_request)
         return check_issued(
-            answer.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
+            response.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
         )
 
-    return await ask_own_controller(addresses, old, ask, root_fingerprint)
+    return await call_own_controller(addresses, old, send_request, root_fingerprint)
 
 
-def _has_other_authority(old: files.Credentials, verified: VerifiedController) -> bool:
-    """Tells whether another key issues this machine's certificates now. A move alone keeps the key."""
+def _has_ca_changed(old: files.Credentials, verified: VerifiedController) -> bool:
+    """Returns whether the issuing CA's key has changed. A domain move alone does not change the key."""
     if verified.path == old.path:
         return must_renew(old, verified.bundle)
     return key_hash_of(parse_der(verified.bundle.authorities[0])) != key_hash_of(old.authorities[0])
 
 
-async def wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[str, str]:
-    """Returns the id of the order by which this node must wipe itself, and the domain that gives it.
+async def fetch_wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[str, str]:
+    """Returns the ID of this node's wipe order and the domain that issued it.
 
-    Raises JoinRefused, also if there is none, and JoinUnavailable.
+    Raises JoinRefused (including when there is no order) or JoinUnavailable.
     """
 
-    async def ask(verified: VerifiedController, stub: Any) -> tuple[str, str]:
+    async def send_request(verified: VerifiedController, stub: Any) -> tuple[str, str]:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
         return (
             await call_join_method(verified.route, stub.GetWipeOrder, request)
         ).order, verified.path[-1]
 
-    return await ask_own_controller(addresses, old, ask)
+    return await call_own_controller(addresses, old, send_request)
 
 
 async def confirm_wipe(
@@ -190,7 +210,14 @@ async def confirm_wipe(
     roots: tuple[x509.Certificate, ...],
     confirmation: join_pb2.ConfirmWipeRequest,
 ) -> None:
-    """Tells the domain's controller that this node is wiped. Raises JoinRefused, JoinUnavailable."""
+    """Reports to the controller that this node has been wiped. Raises JoinRefused, JoinUnavailable.
+
+    Args:
+        addresses: Enrollment listeners, as HOST:PORT.
+        domain: The domain that ordered the wipe.
+        roots: The root CAs for verifying the controller.
+        confirmation: The confirmation to send.
+    """
 
     async def confirm(verified: VerifiedController, stub: Any) -> None:
         await call_join_method(verified.route, stub.ConfirmWipe, confirmation)
@@ -198,26 +225,26 @@ async def confirm_wipe(
     await call_controller(addresses, domain, PinnedRoots(roots=roots), confirm)
 
 
-# For the installer: afterwards a directory has a certificate.
+# Helpers for the commands that write a certificate to a directory.
 
 
-def pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> PinnedRoots:
-    """The roots that the installer trusts: by fingerprint, from a file, or from roots.pem in the directory.
+def load_pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> PinnedRoots:
+    """Returns the trusted root CAs from a fingerprint, a file, or roots.pem in `directory`, in that order.
 
-    Raises SettingsInvalid if there are none, FilesUnusable.
+    Raises SettingsInvalid if none is available, or FilesUnusable.
     """
     if fingerprint:
-        plain = fingerprint.replace(":", "").lower()
-        if len(plain) != 64 or any(c not in "0123456789abcdef" for c in plain):
+        normalized = fingerprint.replace(":", "").lower()
+        if len(normalized) != 64 or any(c not in "0123456789abcdef" for c in normalized):
             raise SettingsInvalid(
-                "--root-fingerprint is the SHA-256 of the root, 64 hexadecimal digits, as it was given with the token"
+                "--root-fingerprint must be the root CA's SHA-256 fingerprint (64 hexadecimal digits)"
             )
-        return PinnedRoots(fingerprint=plain)
+        return PinnedRoots(fingerprint=normalized)
     path = roots or directory / files.ROOTS_FILE
     if roots is None and not path.exists():
         raise SettingsInvalid(
-            "no trusted root: give the --root-fingerprint that came with the token or the join command, or "
-            f"--roots FILE, or put {files.ROOTS_FILE} into {directory}"
+            "no trusted root CA; pass the --root-fingerprint from the token or join command, pass "
+            f"--roots FILE, or copy {files.ROOTS_FILE} to {directory}"
         )
     return PinnedRoots(roots=files.read_roots(path))
 
@@ -231,13 +258,13 @@ async def enroll_into(
     timeout_s: float,
     is_relay: bool = False,
 ) -> None:
-    """Enrolls the machine. Afterwards the directory has `identity.pem` and `roots.pem`.
+    """Enrolls the machine and writes `identity.pem` and `roots.pem` to `directory`.
 
-    Waits for approval for up to `timeout_s`. Raises SettingsInvalid, JoinRefused, JoinUnavailable, TrustError.
+    Waits up to `timeout_s` seconds for approval. Raises SettingsInvalid, JoinRefused, JoinUnavailable, TrustError.
     """
     if token.count(".") != 2:
         raise SettingsInvalid(
-            "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?"
+            "invalid token: expected DOMAIN.ID.SECRET; check that it was copied completely"
         )
     domain = token.partition(".")[0]
     key = load_or_create_pending_key(directory)
@@ -250,41 +277,50 @@ async def enroll_into(
     while isinstance(outcome := await retry_until_available(deadline_s, call), PendingApproval):
         if not has_announced:
             has_announced = True
-            presented = public_key_hash(key.public_key()).hex()
+            key_fingerprint = public_key_hash(key.public_key()).hex()
             click.echo(
-                f"{node} waits for approval; its key is {presented}. An operator approves it with:\n"
-                f"  souverixctl pki approve {domain}/{node}"
+                f"{node} is waiting for approval; its key fingerprint is {key_fingerprint}. An operator can "
+                f"approve it with:\n  souverixctl pki approve {domain}/{node}"
             )
         if time.monotonic() + outcome.retry_after_s > deadline_s:
             raise JoinUnavailable(
-                f"{node} still waits for approval; run the same command again to go on waiting"
+                f"{node} is still waiting for approval; run the same command again to keep waiting"
             )
         await asyncio.sleep(outcome.retry_after_s)
-    _write(directory, key, outcome)
+    _write_issued(directory, key, outcome)
     for pending in (KEY_FILE, TPM_KEYS_FILE):
         (directory / pending).unlink(missing_ok=True)
-    until = outcome.certificates[0].not_valid_after_utc
+    expiry = outcome.certificates[0].not_valid_after_utc
     click.echo(
-        f"{node} is enrolled in {domain}: {directory / files.IDENTITY_FILE}, good until {until:%Y-%m-%d %H:%M} UTC"
+        f"{node} is enrolled in {domain}: {directory / files.IDENTITY_FILE}, valid until "
+        f"{expiry:%Y-%m-%d %H:%M} UTC"
     )
 
 
-async def recover_in(
+async def recover_in_directory(
     directory: Path,
     addresses: Sequence[str],
     timeout_s: float,
     state_dir: str = "",
     root_fingerprint: str = "",
 ) -> None:
-    """Does `recover` for the certificate in a directory, also while the agent runs.
+    """Recovers the certificate in a directory (see `recover`). Safe to use while the agent is running.
 
-    Raises JoinRefused, JoinUnavailable, TrustError; SettingsInvalid or StateDirUnusable if the agent's key is needed.
+    Args:
+        directory: The directory that contains `identity.pem` and `roots.pem`.
+        addresses: Enrollment listeners, as HOST:PORT.
+        timeout_s: How long to retry, in seconds.
+        state_dir: The agent state directory. Its agent key is required if the CA was replaced.
+        root_fingerprint: A root CA to trust instead of the installed roots.
+
+    Raises JoinRefused, JoinUnavailable or TrustError. Raises SettingsInvalid or StateDirUnusable if the agent key is
+    required but unavailable.
     """
 
     def sign_as_agent(message: bytes) -> bytes:
         if not state_dir:
             raise SettingsInvalid(
-                "the authority was replaced, so the agent's key must sign: add --state-dir DIR"
+                "the CA was replaced, so recovery requires the agent key; pass --state-dir DIR"
             )
         with closing(open_to_read(Path(state_dir))) as database:
             return Identity(database, old.identity.name).sign(message)
@@ -298,13 +334,13 @@ async def recover_in(
     write_credentials(
         paths, old, files.Credentials(key, issued.certificates, issued.roots, old.tpm_keys)
     )
-    until = issued.certificates[0].not_valid_after_utc
+    expiry = issued.certificates[0].not_valid_after_utc
     click.echo(
-        f"the certificate of {old.identity.principal} is good until {until:%Y-%m-%d %H:%M} UTC"
+        f"the certificate of {old.identity.principal} is valid until {expiry:%Y-%m-%d %H:%M} UTC"
     )
 
 
-def _write(directory: Path, key: TlsKey, issued: IssuedChain) -> None:
-    """Writes the roots first, because a certificate is useless without them."""
+def _write_issued(directory: Path, key: TlsKey, issued: IssuedChain) -> None:
+    """Writes the root CAs and then the certificate, which would be unusable without them."""
     files.write_roots(directory, issued.roots)
     files.write_identity(directory, key_to_pem(key), issued.certificates)

@@ -1,13 +1,18 @@
-"""The link between a node and its controller, as a state machine.
+"""The state machine for the link between a node and its controller.
 
-It decides the order of frames on the stream: who speaks first, what may be sent when, when a stream is closed, and
-which frames are refused. The transitions are in `souverix.node.link.link_states`.
+It decides the order of frames on the stream, when to close the stream, and which frames to reject. The transition table
+is in `souverix.node.link.link_states`. The protocol is specific to Souverix.
 
-The module is sans-IO: frames and times come in, effects and permissions to send come out. It must never read a clock,
-open a socket or touch storage.
+Invariant: the node acts on a controller's frame only if the frame's fence is at least the highest fence seen, and a
+higher fence is persisted first. For example, a node that has stored fencing token 7 receives a frame with token 8 from
+a new leader. The link emits `StoreFence` and then `FrameAccepted`. From then on, even after a restart, a frame from the
+former leader with token 7 closes the stream.
 
-There is no send queue. `sendable` names what may be sent now, most urgent first, and the driver reads it from durable
-storage. So nothing piles up in memory, however slow the stream is.
+This module does no I/O. Its inputs are frames and times, and its outputs are effects and send permissions. It must
+never read a clock, open a socket or access storage.
+
+There is no send queue. `sendable` lists the frames that may be sent, in priority order, and the driver reads their
+content from durable storage. Memory use therefore stays bounded on a slow stream.
 """
 
 from __future__ import annotations
@@ -39,76 +44,78 @@ from souverix.node.link.effects import (
     SendResult,
     StoreFence,
 )
-from souverix.node.link.fences import fence_text, is_lower
+from souverix.node.link.fences import format_fence, is_stale_fence
 from souverix.node.link.link_states import (
     ALLOWED_FRAMES,
     ESTABLISHED,
     TRANSITIONS,
     UNFENCED,
     LinkState,
-    Trigger,
+    LinkTrigger,
 )
 from souverix.transport.flow import Flow, new_reassembler, resumption_of
 from souverix.transport.fragments import FragmentError
 from souverix.transport.path import MAX_SILENCE_S, PathEstimate
 
 HANDSHAKE_TIMEOUT_S = 120.0
-"""Time limit for a dialled address to connect and challenge us, and again for its welcome.
+"""Timeout for connecting and receiving the challenge, and again for receiving the welcome.
 
-Nothing is measured yet, so it is generous. A far link needs many round trips. A controller to which a whole zone
-returns lets agents wait, and its work for those who give up is lost.
+It is generous because the link speed is not yet known and the handshake takes many round trips. Also, when a whole zone
+reconnects, agents queue at the controller, and its work for agents that time out is wasted.
 """
 
 CLOSING_TIMEOUT_S = 2.0
-"""Time limit for sending the goodbye when the agent stops, so that it does not delay a shutdown."""
+"""Timeout for sending the goodbye, so that it does not delay shutdown."""
 
 MAX_CLOSING_TIMEOUT_S = 10.0
-"""The same on a slow path, where the goodbye waits behind other frames."""
+"""Maximum goodbye timeout on a slow path, where the goodbye queues behind other frames."""
 
 MAX_MESSAGE_BYTES = 1024 * 1024
-"""Largest frame in either direction: a chunk of 256 KiB or a configuration of 256 KiB fits easily."""
+"""Maximum frame size in either direction, well above the 256 KiB limit for a chunk or configuration."""
 
 
 DEFAULT_SILENCE_LIMIT_S = 10.0
-"""Silence limit if the controller sets none."""
+"""Idle timeout to use if the controller does not set one."""
 
 MIN_HEARTBEAT_S = 0.05
-"""Shortest heartbeat interval accepted, so that a wrong value cannot make the node flood its controller."""
+"""Minimum heartbeat interval, so that a bad value cannot make the node flood its controller."""
 
 MIN_SILENCE_LIMIT_S = 0.2
-"""Shortest silence limit accepted. Below it, ordinary scheduling delays would look like silence."""
+"""Minimum idle timeout. Normal scheduling delays could trigger a shorter timeout."""
 
 MAX_SILENCE_LIMIT_S = 300.0
-"""Longest silence limit accepted. So a dead stream is closed within this time, whatever the controller says."""
+"""Maximum idle timeout that the controller can set, so that a dead stream is always detected."""
 
-MAX_HEARTBEAT_SHARE = 2 / 3
-"""Longest heartbeat interval as a share of the silence limit, so that a healthy stream is never silent."""
+MAX_HEARTBEAT_FRACTION = 2 / 3
+"""Maximum heartbeat interval as a fraction of the idle timeout, so that a healthy stream never times out."""
 
 STEADY_LINK_S = 5.0
-"""How long a link must stand before the back-off is reset. Otherwise links that end at once would cause a busy loop."""
+"""How long a link must stay up to reset the backoff. Otherwise links that close immediately would cause a busy loop."""
 
 CONFIRMATION_INTERVAL_S = 240.0
-"""Time after which the controller itself must answer a heartbeat. Other answers may be a relay's.
+"""Interval between heartbeats that the controller itself must answer. A relay may answer all other heartbeats.
 
-It bounds how long a relay can hold a node without a controller, or delay a frame. It is long, because a relay cannot
-combine these heartbeats: 100,000 nodes cause 400 a second.
+This limits how long a relay can fake a controller connection or delay a frame. The interval is long because relays
+cannot aggregate these heartbeats: 100,000 nodes send about 400 per second.
 """
 
 CONFIRMATION_TIMEOUT_S = 60.0
-"""Time limit for that answer, unless the silence limit is longer. A slow path gets more time by an earlier question."""
+"""Timeout for the controller's confirmation, unless the idle timeout is longer. On a slow path the node asks
+earlier.
+"""
 
 REPORT_WINDOW = 64
-"""Most reports sent but not acknowledged: enough to fill a slow link, and few for the controller to hold."""
+"""Maximum number of unacknowledged reports: enough to saturate a slow link, yet few for the controller to buffer."""
 
-MAX_WANTED_CHUNKS = 1024
-"""Most chunks that the controller may request at a time: 256 MiB, more than any inventory."""
+MAX_REQUESTED_CHUNKS = 1024
+"""Maximum number of outstanding chunk requests. This is 256 MiB, more than any inventory needs."""
 
 NONCE_BYTES = 32
-"""Length of the nonce in an attestation challenge, and in a heartbeat."""
+"""Nonce length for attestation challenges and heartbeats."""
 
 
 class Link:
-    """One node's link. All times are monotonic seconds."""
+    """The link state machine for one node. All times are monotonic seconds."""
 
     def __init__(
         self, plan: DialPlan, fence: nodelink_pb2.Fence | None, heartbeat_s: float
@@ -116,7 +123,7 @@ class Link:
         self.state = LinkState.DISCONNECTED
         self.rtt_s: float | None = None
         self._plan = plan
-        #: The path and the fragments outlive a stream, so that the next one continues its work.
+        #: The path estimate and received fragments outlive a stream, so that the next stream can resume transfers.
         self._path = PathEstimate()
         self._reassembler = new_reassembler(MAX_MESSAGE_BYTES)
         self.flow = self._new_flow()
@@ -127,17 +134,17 @@ class Link:
         self._silence_limit_s = DEFAULT_SILENCE_LIMIT_S
         self._heartbeat_s = heartbeat_s
         self._heartbeat_at_s = 0.0
-        #: When the controller must be asked to confirm the link, and the nonce that it must return.
+        #: When the controller must next confirm the link, and the nonce that it must echo.
         self._confirm_at_s = 0.0
         self._nonce = b""
-        #: When the nonce was first sent, and the earliest time at which the controller can have opened the link.
+        #: When the nonce was first sent, and the earliest time at which the controller could have opened the link.
         self._nonce_sent_s = math.inf
         self._opened_s = 0.0
         self._hello_sent = False
         self._challenge: SendProof | None = None
         self._has_turn = False
         self._custody_bytes = 0
-        #: The nonce of the open attestation challenge, and whether its statement is ready.
+        #: The nonce of the pending attestation challenge, and whether its statement is ready.
         self._attestation = b""
         self._has_attested = False
         self._reports_sent = 0
@@ -150,36 +157,36 @@ class Link:
 
     @property
     def address(self) -> str:
-        """The address that was dialled last."""
+        """The most recently dialled address."""
         return self._plan.address
 
     @property
     def resumption(self) -> nodelink_pb2.Resumption:
-        """What the hello tells about fragments of earlier streams."""
+        """The fragments received on earlier streams, to be announced in the hello."""
         return nodelink_pb2.Resumption(**resumption_of(self._reassembler))
 
     @property
     def closing_timeout_s(self) -> float:
-        """Time limit for the goodbye on this path."""
+        """The goodbye timeout for the current network path."""
         return min(max(CLOSING_TIMEOUT_S, self._path.timeout_s), MAX_CLOSING_TIMEOUT_S)
 
     def deadline_s(self) -> float:
-        """When `tick` must be called next."""
+        """Returns the time at which `tick` must next be called."""
         if self.state is LinkState.DISCONNECTED:
             return self._plan.next().not_before_s
         return self._silent_at_s
 
     def heartbeat_due_s(self) -> float:
-        """When the next heartbeat is due; infinity if no link stands."""
+        """Returns the time of the next heartbeat, or infinity if the link is not established."""
         return self._heartbeat_at_s if self.state in ESTABLISHED else float("inf")
 
     def tick(self, now_s: float) -> list[Effect]:
-        """Act on the time: dial when the pause is over, and leave a stream that is silent for too long."""
+        """Handles timers: dials when the backoff has expired, and closes a stream that has timed out."""
         if self.state is LinkState.DISCONNECTED:
             next_dial = self._plan.next()
             if now_s < next_dial.not_before_s:
                 return []
-            self._transition(Trigger.DIAL_DUE)
+            self._transition(LinkTrigger.DIAL_DUE)
             self._plan.address = next_dial.addresses[0]
             self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
             self._dialled_at_s, self._opened_s, self._hello_sent = now_s, now_s, False
@@ -188,15 +195,17 @@ class Link:
         if now_s <= self._silent_at_s:
             return []
         if self.state is LinkState.CUSTODY:
-            return self.leave(Trigger.SILENCE, "the relay has no link to its controller", now_s)
-        return self.leave(Trigger.SILENCE, "the controller did not answer in time", now_s)
+            return self.leave(
+                LinkTrigger.SILENCE, "the relay is not connected to its controller", now_s
+            )
+        return self.leave(LinkTrigger.SILENCE, "timed out waiting for the controller", now_s)
 
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
-        """Process a frame that `souverix.node.link.authentication` has opened. Returns its effects, in their order.
+        """Processes a frame verified by `souverix.node.link.authentication`, and returns its effects in order.
 
-        A frame that comes after the silence limit is ignored: it may have been written before a successor was
-        elected. A goodbye is accepted under any fence, and its fence is not kept: it can only end the stream, and
-        replicas that are not the leader send it, too.
+        A frame that arrives after the idle timeout is ignored, because a new leader may have been elected since it was
+        sent. A goodbye is accepted with any fence, which is not stored: a goodbye can only close the stream, and
+        standbys also send it.
         """
         if self.state not in ALLOWED_FRAMES:
             return []
@@ -205,32 +214,36 @@ class Link:
         kind = frame.WhichOneof("kind")
         if kind == "goodbye":
             detail, retry_after_s = parse_goodbye(frame.goodbye)
-            return self.leave(Trigger.SENT_AWAY, detail, now_s, retry_after_s)
+            return self.leave(LinkTrigger.SENT_AWAY, detail, now_s, retry_after_s)
         if kind not in ALLOWED_FRAMES[self.state]:
-            detail = f"a frame of kind {kind or 'unknown'} while {self.state.value}"
-            return self.leave(Trigger.PROTOCOL_BROKEN, detail, now_s)
+            detail = f"unexpected frame of kind {kind or 'unknown'} in state {self.state.value}"
+            return self.leave(LinkTrigger.PROTOCOL_BROKEN, detail, now_s)
         if self.state in ESTABLISHED and self._is_unconfirmed(now_s):
-            detail = "heartbeats are answered, but not by the controller"
-            return self.leave(Trigger.NOT_AUTHENTIC, detail, now_s)
+            detail = "the controller did not confirm the link in time, although the peer is answering heartbeats"
+            return self.leave(LinkTrigger.NOT_AUTHENTIC, detail, now_s)
         effects: list[Effect] = []
         if kind not in UNFENCED:
             if not frame.HasField("fence"):
-                return self.leave(Trigger.PROTOCOL_BROKEN, "a frame without a fence", now_s)
-            if self._fence is not None and is_lower(frame.fence, self._fence):
-                detail = f"fence {fence_text(frame.fence)}, highest {fence_text(self._fence)}"
-                return self.leave(Trigger.STALE_FENCE, detail, now_s)
+                return self.leave(
+                    LinkTrigger.PROTOCOL_BROKEN, "received a frame without a fence", now_s
+                )
+            if self._fence is not None and is_stale_fence(frame.fence, self._fence):
+                detail = (
+                    f"fence {format_fence(frame.fence)} is lower than {format_fence(self._fence)}"
+                )
+                return self.leave(LinkTrigger.STALE_FENCE, detail, now_s)
             if frame.fence != self._fence:
                 effects.append(StoreFence(frame.fence))
         try:
-            is_whole = self.flow.receive(frame, now_s) is not None
+            is_complete = self.flow.receive(frame, now_s) is not None
             problem = self._handle_frame(frame, now_s)
         except FragmentError as error:
             problem = str(error)
         if self.state in ESTABLISHED:
             self._silent_at_s = now_s + self.flow.silence_limit_s(self._silence_limit_s)
         if problem:
-            return effects + self.leave(Trigger.PROTOCOL_BROKEN, problem, now_s)
-        if not is_whole:
+            return effects + self.leave(LinkTrigger.PROTOCOL_BROKEN, problem, now_s)
+        if not is_complete:
             return effects
         if kind == "command" and frame.HasField("link_age"):
             delay_s = max(0.0, now_s - self._opened_s - to_seconds(frame.link_age))
@@ -238,7 +251,7 @@ class Link:
         return [*effects, FrameAccepted(frame)]
 
     def _handle_frame(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> str:
-        """Processes a frame that is in place. Returns how it breaks the protocol; empty if it does not."""
+        """Processes a frame allowed in the current state. Returns a protocol error message, or "" on success."""
         match frame.WhichOneof("kind"):
             case "challenge":
                 self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
@@ -252,14 +265,14 @@ class Link:
             case "replay_turn":
                 self._has_turn = True
             case "lock_released":
-                self._transition(Trigger.LOCK_RELEASED)
+                self._transition(LinkTrigger.LOCK_RELEASED)
             case "isolated":
-                self._transition(Trigger.ISOLATED)
+                self._transition(LinkTrigger.ISOLATED)
             case "heartbeat_ack":
                 if ping_ms := frame.heartbeat_ack.ping_ms:
                     self._on_round_trip(ping_ms / 1000, now_s)
                 if frame.heartbeat_ack.nonce == self._nonce:
-                    # The two clocks drift apart on a link that stands for months.
+                    # Recompute the offset, because the two clocks drift apart on a link that stays up for months.
                     self._opened_s = self._nonce_sent_s - to_seconds(frame.link_age)
                     self._on_confirmed(now_s)
             case "report_ack":
@@ -273,17 +286,19 @@ class Link:
                 self._requested_chunks = deque(
                     dict.fromkeys([*self._requested_chunks, *frame.want_values.digests])
                 )
-                if len(self._requested_chunks) > MAX_WANTED_CHUNKS:
-                    return f"more than {MAX_WANTED_CHUNKS} chunks wanted at a time"
+                if len(self._requested_chunks) > MAX_REQUESTED_CHUNKS:
+                    return (
+                        f"the controller requested more than {MAX_REQUESTED_CHUNKS} chunks at once"
+                    )
             case "attestation_challenge":
                 nonce = frame.attestation_challenge.nonce
                 if len(nonce) != NONCE_BYTES:
-                    return f"a challenge to attest with a nonce of {len(nonce)} bytes, not {NONCE_BYTES}"
+                    return f"the attestation challenge nonce has {len(nonce)} bytes, expected {NONCE_BYTES}"
                 self._attestation, self._has_attested = nonce, False
         return ""
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
-        self._transition(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
+        self._transition(LinkTrigger.WELCOMED_LOCKED if welcome.locked else LinkTrigger.WELCOMED)
         self._plan.spread_over(to_seconds(welcome.return_spread))
         self._path.note_round_trip(now_s - self._opened_s, now_s)
         self.flow.start(welcome.resumption.held)
@@ -298,18 +313,21 @@ class Link:
         self._leave_request = None
 
     def _on_round_trip(self, sent_s: float, now_s: float) -> None:
-        """A node is not far because its heartbeat has waited behind its own large frames."""
-        took_s = max(0.0, now_s - sent_s)
-        self.flow.note_round_trip(took_s, now_s)
-        if self.flow.moved_s <= sent_s or took_s < (self.rtt_s or 0.0):
-            self.rtt_s = took_s
+        """Records a round-trip sample. A heartbeat that queued behind large frames does not raise the reported RTT."""
+        elapsed_s = max(0.0, now_s - sent_s)
+        self.flow.note_round_trip(elapsed_s, now_s)
+        if self.flow.moved_s <= sent_s or elapsed_s < (self.rtt_s or 0.0):
+            self.rtt_s = elapsed_s
 
     def _on_custody_offer(self, now_s: float) -> None:
-        """The relay sends no receipts. So the batch is only as large as surely passes before the stream is left."""
-        self._transition(Trigger.CUSTODY_OFFERED)
-        took_s = max(now_s - self._dialled_at_s, 0.001)
-        limit_s = self._silence_limit_s + min(took_s, MAX_SILENCE_S)
-        self._custody_bytes = int(HANDSHAKE_BYTES * limit_s / took_s / 2)
+        """Accepts a relay's offer to store reports.
+
+        The relay sends no receipts, so the batch is limited to a size that will arrive before the stream times out.
+        """
+        self._transition(LinkTrigger.CUSTODY_OFFERED)
+        elapsed_s = max(now_s - self._dialled_at_s, 0.001)
+        limit_s = self._silence_limit_s + min(elapsed_s, MAX_SILENCE_S)
+        self._custody_bytes = int(HANDSHAKE_BYTES * limit_s / elapsed_s / 2)
         self._silent_at_s, self._has_turn = now_s + limit_s, True
 
     def _new_flow(self) -> Flow[nodelink_pb2.ConnectRequest, nodelink_pb2.ConnectResponse]:
@@ -324,7 +342,7 @@ class Link:
         if timing.HasField("heartbeat_interval"):
             heartbeat_s = to_seconds(timing.heartbeat_interval)
         self._silence_limit_s = min(max(limit_s, MIN_SILENCE_LIMIT_S), MAX_SILENCE_LIMIT_S)
-        heartbeat_s = min(heartbeat_s, self._silence_limit_s * MAX_HEARTBEAT_SHARE)
+        heartbeat_s = min(heartbeat_s, self._silence_limit_s * MAX_HEARTBEAT_FRACTION)
         self._heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
         self._heartbeat_at_s = now_s
 
@@ -336,19 +354,19 @@ class Link:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._silence_limit_s)
 
     def fence_stored(self, fence: nodelink_pb2.Fence) -> None:
-        """Tells the link that the fence is durable. Until then, each frame with it causes another StoreFence."""
+        """Records that the fence has been persisted. Until then, every frame that carries it emits StoreFence again."""
         self._fence = fence
 
     def leave(
-        self, trigger: Trigger, detail: str, now_s: float, retry_after_s: float | None = None
+        self, trigger: LinkTrigger, detail: str, now_s: float, retry_after_s: float | None = None
     ) -> list[Effect]:
-        """End the stream because of `trigger`. The next address is dialled after its pause."""
+        """Closes the stream because of `trigger`, and schedules the next dial."""
         was_established = self.state in ESTABLISHED
         if not self._transition(trigger):
             return []
         self.rtt_s = None
         self.flow = self._new_flow()
-        if was_established and trigger is Trigger.SILENCE:
+        if was_established and trigger is LinkTrigger.SILENCE:
             self._path.note_timeout()
         steady = was_established and now_s - self._linked_at_s >= STEADY_LINK_S
         self._plan.ended(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
@@ -356,46 +374,46 @@ class Link:
 
     @property
     def has_unsent(self) -> bool:
-        """Whether something that the controller asked for is ready, and not sent yet."""
+        """Whether data that the controller requested is ready but has not been sent."""
         is_waiting = self._has_attested or self._results or self._requested_chunks
         return bool(is_waiting) or self.flow.is_sending
 
     def ask_to_leave(self, pause_s: float) -> None:
-        """Queue the request to end a visit."""
+        """Queues a request to close the scheduled connection."""
         self._leave_request = SendLeaveRequest(pause_s)
 
     def end_visit(self, pause_s: float, now_s: float) -> list[Effect]:
-        """End the stream as planned. The same address is dialled again after the pause."""
-        effects = self.leave(Trigger.VISIT_OVER, f"back in {pause_s:.0f} s", now_s)
+        """Closes a scheduled connection. The same address is dialled again after `pause_s` seconds."""
+        effects = self.leave(LinkTrigger.VISIT_OVER, f"next connection in {pause_s:.0f} s", now_s)
         self._plan.pause_until(now_s + pause_s)
         return effects
 
     def redial(self, detail: str, now_s: float) -> list[Effect]:
-        """End the stream for no fault of the controller. The same address is dialled again at once."""
-        if effects := self.leave(Trigger.STREAM_ENDED, detail, now_s):
+        """Closes the stream for a local reason and immediately reconnects to the same address."""
+        if effects := self.leave(LinkTrigger.STREAM_ENDED, detail, now_s):
             self._plan.pause_until(now_s)
         return effects
 
     def stop(self, now_s: float) -> None:
-        """Stop the link. A link that stands says goodbye first."""
-        if self._transition(Trigger.STOP_ASKED):
+        """Stops the link. An established link sends a goodbye first."""
+        if self._transition(LinkTrigger.STOP_ASKED):
             self._silent_at_s = now_s + self.closing_timeout_s
 
     def result_ready(self, command_id: str) -> None:
-        """Queue a recorded result. Ignored in states that allow none; when such a state ends, all are queued."""
+        """Queues a stored command result, if the state allows it. Otherwise the agent queues it again later."""
         if self.state in (LinkState.LINKED, LinkState.ISOLATED) and command_id not in self._results:
             self._results.append(command_id)
 
     def attested(self, nonce: bytes) -> None:
-        """Tells the link that the statement for a challenge is ready. Ignored if another challenge is open, or none."""
+        """Marks the attestation statement for `nonce` as ready. Ignored unless that challenge is pending."""
         self._has_attested |= nonce == self._attestation and nonce != b""
 
     def sendable(self, now_s: float) -> Iterator[Send]:
-        """Yields what may be sent now, most urgent first. The driver sends the first that it can fetch.
+        """Yields the current send permissions in priority order. The driver sends the first frame that it can build.
 
-        The order is: heartbeats, the replay, attestation statements, results, reports, and the chunks that reports
-        name. In the state RETURNING only heartbeats are sent, and the backlog when it is the node's turn. All but
-        heartbeats wait until `flow` has room, except that a small result may overtake the fragments of a chunk.
+        The order is heartbeats, replay chunks, attestation statements, results, reports, and blob chunks. The RETURNING
+        state allows only heartbeats and, during the node's turn, the backlog replay. Everything except heartbeats waits
+        for space in the flow control window, but a small result may be sent between the fragments of a chunk.
         """
         if self.state is LinkState.HANDSHAKE:
             if not self._hello_sent:
@@ -431,7 +449,7 @@ class Link:
             yield self._leave_request
 
     def drop(self, send: Send) -> None:
-        """Forget what `send` names: it was sent, or is missing and must not block the others."""
+        """Dequeues `send`, either because it was sent or because its data is missing and must not block the queue."""
         match send:
             case SendResult():
                 self._results.popleft()
@@ -443,7 +461,14 @@ class Link:
                 self._leave_request = None
 
     def sent(self, send: Send, now_s: float, report: int = 0, *, is_end: bool = False) -> None:
-        """Record what was sent: the number of its last report, and whether it ends the replay."""
+        """Records that a frame was sent.
+
+        Args:
+            send: The permission that was used.
+            now_s: The current monotonic time in seconds.
+            report: The sequence number of the last report in the frame, if any.
+            is_end: Whether the frame completes a replay.
+        """
         self.drop(send)
         if not self.flow.is_sending:
             self._sends_chunk = isinstance(send, SendChunk)
@@ -462,9 +487,9 @@ class Link:
             case SendReport():
                 self._reports_sent = report
             case SendGoodbye():
-                self._transition(Trigger.GOODBYE_SENT)
+                self._transition(LinkTrigger.GOODBYE_SENT)
 
-    def _transition(self, trigger: Trigger) -> bool:
+    def _transition(self, trigger: LinkTrigger) -> bool:
         transition = TRANSITIONS.get((self.state, trigger))
         if transition is None:
             return False
@@ -473,9 +498,9 @@ class Link:
 
 
 def parse_goodbye(goodbye: nodelink_pb2.LinkGoodbye) -> tuple[str, float | None]:
-    """The reason that a controller gives for its goodbye, and after how many seconds it wants to be dialled again."""
-    known = goodbye.reason in nodelink_pb2.LinkEnd.values()
-    reason = nodelink_pb2.LinkEnd.Name(goodbye.reason) if known else str(goodbye.reason)
+    """Returns a goodbye's reason, and the retry delay in seconds if the controller requested one."""
+    is_known = goodbye.reason in nodelink_pb2.LinkEnd.values()
+    reason = nodelink_pb2.LinkEnd.Name(goodbye.reason) if is_known else str(goodbye.reason)
     retry_after_s = to_seconds(goodbye.retry_after) if goodbye.HasField("retry_after") else None
     if goodbye.reason == nodelink_pb2.LINK_END_UNSPECIFIED and goodbye.message:
         return goodbye.message, retry_after_s

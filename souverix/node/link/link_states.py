@@ -1,4 +1,4 @@
-"""The states of a node's link, all transitions with their reasons, and the frames allowed in each state."""
+"""The link's states, its transition table, and the frames allowed in each state."""
 
 from __future__ import annotations
 
@@ -21,100 +21,143 @@ class LinkState(Enum):
     STOPPED = "STOPPED"
 
 
-class Trigger(Enum):
-    """The causes of transitions."""
+class LinkTrigger(Enum):
+    """The events that cause link state transitions."""
 
     DIAL_DUE = "dial due"
     CUSTODY_OFFERED = "custody offered"
     WELCOMED = "welcomed"
-    WELCOMED_LOCKED = "welcomed, and locked"
+    WELCOMED_LOCKED = "welcomed with lock"
     LOCK_RELEASED = "lock released"
     ISOLATED = "isolated"
     STREAM_ENDED = "stream ended"
     SILENCE = "silence"
     STALE_FENCE = "stale fence"
-    NOT_AUTHENTIC = "not authentic"
-    SENT_AWAY = "sent away"
-    PROTOCOL_BROKEN = "protocol broken"
-    OWN_FAILURE = "own failure"
-    VISIT_OVER = "visit over"
-    STOP_ASKED = "stop asked"
+    NOT_AUTHENTIC = "authentication failed"
+    SENT_AWAY = "goodbye received"
+    PROTOCOL_BROKEN = "protocol error"
+    OWN_FAILURE = "local error"
+    VISIT_OVER = "scheduled disconnect"
+    STOP_ASKED = "stop requested"
     GOODBYE_SENT = "goodbye sent"
 
 
-_D, _G, _L = LinkState.DISCONNECTED, LinkState.HANDSHAKE, LinkState.LINKED
-_R, _I, _K = LinkState.RETURNING, LinkState.ISOLATED, LinkState.CUSTODY
-_C, _S = LinkState.CLOSING, LinkState.STOPPED
+_DISCONNECTED, _HANDSHAKE, _LINKED = LinkState.DISCONNECTED, LinkState.HANDSHAKE, LinkState.LINKED
+_RETURNING, _ISOLATED, _CUSTODY = LinkState.RETURNING, LinkState.ISOLATED, LinkState.CUSTODY
+_CLOSING, _STOPPED = LinkState.CLOSING, LinkState.STOPPED
 
-ESTABLISHED = frozenset({_R, _L, _I})
-"""States in which the controller has welcomed us."""
+ESTABLISHED = frozenset({_RETURNING, _LINKED, _ISOLATED})
+"""States in which the controller has sent its welcome."""
 
-TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
-    (_D, Trigger.DIAL_DUE): Transition(_G, "the pause is over: dial, and say hello"),
-    (_D, Trigger.STOP_ASKED): Transition(_S, "nobody to say goodbye to"),
-    (_G, Trigger.WELCOMED): Transition(_L, "the controller took the hello under a fence we accept"),
-    (_G, Trigger.STREAM_ENDED): Transition(_D, "refused, unreachable, or lost before the welcome"),
-    (_G, Trigger.SILENCE): Transition(_D, "no welcome within the handshake timeout"),
-    (_G, Trigger.STALE_FENCE): Transition(_D, "the sender is not the known leader"),
-    (_G, Trigger.NOT_AUTHENTIC): Transition(_D, "the sender has not proved to be our controller"),
-    (_G, Trigger.SENT_AWAY): Transition(_D, "the controller said goodbye instead of welcome"),
-    (_G, Trigger.PROTOCOL_BROKEN): Transition(_D, "the first frame was not a welcome"),
-    (_G, Trigger.OWN_FAILURE): Transition(
-        _D, "a write to the state directory failed: try again later"
+TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
+    (_DISCONNECTED, LinkTrigger.DIAL_DUE): Transition(
+        _HANDSHAKE, "the backoff has expired, so the agent connects and sends a hello"
     ),
-    (_G, Trigger.STOP_ASKED): Transition(_S, "not welcomed yet, so no goodbye is needed"),
-    (_G, Trigger.WELCOMED_LOCKED): Transition(
-        _R, "what waits here must be reconciled before anything else"
+    (_DISCONNECTED, LinkTrigger.STOP_ASKED): Transition(
+        _STOPPED, "no stream is open, so no goodbye is needed"
     ),
-    (_G, Trigger.CUSTODY_OFFERED): Transition(_K, "a relay stores a copy of our oldest reports"),
-    (_K, Trigger.STOP_ASKED): Transition(_S, "no controller is connected, so no goodbye is needed"),
+    (_HANDSHAKE, LinkTrigger.WELCOMED): Transition(
+        _LINKED, "the controller accepted the hello and presented a valid fence"
+    ),
+    (_HANDSHAKE, LinkTrigger.STREAM_ENDED): Transition(
+        _DISCONNECTED, "the connection failed or closed before the welcome"
+    ),
+    (_HANDSHAKE, LinkTrigger.SILENCE): Transition(
+        _DISCONNECTED, "no welcome within the handshake timeout"
+    ),
+    (_HANDSHAKE, LinkTrigger.STALE_FENCE): Transition(
+        _DISCONNECTED, "the sender is not the current leader"
+    ),
+    (_HANDSHAKE, LinkTrigger.NOT_AUTHENTIC): Transition(
+        _DISCONNECTED, "the sender failed to authenticate as the node's controller"
+    ),
+    (_HANDSHAKE, LinkTrigger.SENT_AWAY): Transition(
+        _DISCONNECTED, "the controller sent a goodbye instead of a welcome"
+    ),
+    (_HANDSHAKE, LinkTrigger.PROTOCOL_BROKEN): Transition(
+        _DISCONNECTED, "the controller violated the handshake protocol"
+    ),
+    (_HANDSHAKE, LinkTrigger.OWN_FAILURE): Transition(
+        _DISCONNECTED, "a write to the state directory failed; the agent retries later"
+    ),
+    (_HANDSHAKE, LinkTrigger.STOP_ASKED): Transition(
+        _STOPPED, "the link is not established, so no goodbye is needed"
+    ),
+    (_HANDSHAKE, LinkTrigger.WELCOMED_LOCKED): Transition(
+        _RETURNING, "the backlog must be reconciled before normal operation resumes"
+    ),
+    (_HANDSHAKE, LinkTrigger.CUSTODY_OFFERED): Transition(
+        _CUSTODY, "a relay offered to store a copy of the oldest reports"
+    ),
+    (_CUSTODY, LinkTrigger.STOP_ASKED): Transition(
+        _STOPPED, "no controller is connected, so no goodbye is needed"
+    ),
     **{
-        (_K, trigger): Transition(_D, because)
+        (_CUSTODY, trigger): Transition(_DISCONNECTED, because)
         for trigger, because in (
-            (Trigger.STREAM_ENDED, "the stream broke or the relay closed it"),
+            (LinkTrigger.STREAM_ENDED, "the stream failed or the relay closed it"),
             (
-                Trigger.SILENCE,
-                "the silence limit has passed: another address may lead to the controller",
+                LinkTrigger.SILENCE,
+                "the idle timeout expired; another address may reach the controller",
             ),
-            (Trigger.NOT_AUTHENTIC, "a relay must not speak for the controller"),
-            (Trigger.SENT_AWAY, "the relay's controller is back, or it stores no more"),
-            (Trigger.PROTOCOL_BROKEN, "only a goodbye may follow the offer"),
-            (Trigger.OWN_FAILURE, "we could not read our reports: try again later"),
+            (LinkTrigger.NOT_AUTHENTIC, "the relay sent a frame that only the controller may send"),
+            (
+                LinkTrigger.SENT_AWAY,
+                "the relay reconnected to its controller or cannot store more reports",
+            ),
+            (LinkTrigger.PROTOCOL_BROKEN, "only a goodbye may follow the offer"),
+            (LinkTrigger.OWN_FAILURE, "reading the reports failed; the agent retries later"),
         )
     },
-    (_R, Trigger.LOCK_RELEASED): Transition(_L, "the backlog is in effect at the controller"),
-    (_R, Trigger.ISOLATED): Transition(
-        _I, "the backlog was refused: it waits here for an operator"
+    (_RETURNING, LinkTrigger.LOCK_RELEASED): Transition(
+        _LINKED, "the controller has applied the backlog"
+    ),
+    (_RETURNING, LinkTrigger.ISOLATED): Transition(
+        _ISOLATED, "the backlog was rejected and stays on the node until an operator intervenes"
     ),
     **{
-        (state, trigger): Transition(_D, because)
-        for state in (_R, _L, _I)
+        (state, trigger): Transition(_DISCONNECTED, because)
+        for state in (_RETURNING, _LINKED, _ISOLATED)
         for trigger, because in (
-            (Trigger.STREAM_ENDED, "the stream broke or the controller closed it"),
-            (Trigger.SILENCE, "silent for too long: another may be leader by now"),
-            (Trigger.STALE_FENCE, "the sender has been superseded"),
-            (Trigger.NOT_AUTHENTIC, "somebody in between makes, changes or withholds frames"),
-            (Trigger.SENT_AWAY, "the controller said goodbye"),
-            (Trigger.PROTOCOL_BROKEN, "the controller contradicts the contract or our numbering"),
-            (Trigger.OWN_FAILURE, "a write to the state directory failed: try again later"),
+            (LinkTrigger.STREAM_ENDED, "the stream failed or the controller closed it"),
+            (LinkTrigger.SILENCE, "the idle timeout expired; the leader may have changed"),
+            (LinkTrigger.STALE_FENCE, "the sender is no longer the leader"),
+            (LinkTrigger.NOT_AUTHENTIC, "an intermediary forged, modified or withheld frames"),
+            (LinkTrigger.SENT_AWAY, "the controller sent a goodbye"),
+            (
+                LinkTrigger.PROTOCOL_BROKEN,
+                "the controller violated the protocol or disagrees on the report sequence",
+            ),
+            (
+                LinkTrigger.OWN_FAILURE,
+                "a write to the state directory failed; the agent retries later",
+            ),
         )
     },
     **{
-        (state, Trigger.STOP_ASKED): Transition(_C, "say goodbye, then stop")
-        for state in (_R, _L, _I)
+        (state, LinkTrigger.STOP_ASKED): Transition(
+            _CLOSING, "the agent sends a goodbye before stopping"
+        )
+        for state in (_RETURNING, _LINKED, _ISOLATED)
     },
     **{
-        (state, Trigger.VISIT_OVER): Transition(_D, "nothing is left to do until the next visit")
-        for state in (_L, _I)
+        (state, LinkTrigger.VISIT_OVER): Transition(
+            _DISCONNECTED, "no work remains until the next scheduled connection"
+        )
+        for state in (_LINKED, _ISOLATED)
     },
-    (_C, Trigger.GOODBYE_SENT): Transition(_S, "the goodbye was sent"),
-    (_C, Trigger.STREAM_ENDED): Transition(_S, "the stream ended before the goodbye left"),
-    (_C, Trigger.SILENCE): Transition(_S, "the goodbye could not leave in time"),
-    (_C, Trigger.OWN_FAILURE): Transition(_S, "we stop anyway"),
+    (_CLOSING, LinkTrigger.GOODBYE_SENT): Transition(_STOPPED, "the goodbye was sent"),
+    (_CLOSING, LinkTrigger.STREAM_ENDED): Transition(
+        _STOPPED, "the stream closed before the goodbye was sent"
+    ),
+    (_CLOSING, LinkTrigger.SILENCE): Transition(_STOPPED, "sending the goodbye timed out"),
+    (_CLOSING, LinkTrigger.OWN_FAILURE): Transition(
+        _STOPPED, "a local error does not prevent shutdown"
+    ),
 }
-"""All transitions. A trigger that has no edge in a state changes nothing."""
+"""The transition table. A trigger with no entry for the current state is ignored."""
 
-_ALWAYS = frozenset(
+_COMMON_FRAMES = frozenset(
     {
         "heartbeat_ack",
         "heartbeat_timing",
@@ -130,10 +173,10 @@ _ALWAYS = frozenset(
 )
 
 ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
-    _G: frozenset({"challenge", "welcome", "custody_offer"}),
-    _K: frozenset(),
-    _R: _ALWAYS | {"replay_turn", "lock_released", "isolated"},
-    _L: _ALWAYS
+    _HANDSHAKE: frozenset({"challenge", "welcome", "custody_offer"}),
+    _CUSTODY: frozenset(),
+    _RETURNING: _COMMON_FRAMES | {"replay_turn", "lock_released", "isolated"},
+    _LINKED: _COMMON_FRAMES
     | {
         "command",
         "cancel",
@@ -144,12 +187,13 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
         "leave_answer",
         None,
     },
-    _I: _ALWAYS | {"command", "cancel", "attestation_challenge", "leave_answer", None},
+    _ISOLATED: _COMMON_FRAMES
+    | {"command", "cancel", "attestation_challenge", "leave_answer", None},
 }
-"""Frames allowed in each state, besides a goodbye; None: a kind that this version does not know.
+"""Frame kinds allowed in each state, in addition to goodbye. None stands for a kind unknown to this version.
 
-RETURNING accepts no command. A state that is missing here ignores all frames.
+RETURNING does not accept commands. States that are not listed ignore all frames.
 """
 
 UNFENCED = frozenset({"heartbeat_ack", "custody_offer", "fragment", "receipt"})
-"""Frames that a relay may make, and those that have no effect on the node. They need no fence, and change none."""
+"""Frame kinds exempt from fencing, because a relay may originate them or they have no effect on the node."""

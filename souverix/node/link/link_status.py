@@ -1,4 +1,4 @@
-"""How a node's link stands now, for `status` and `doctor`. It is sans-IO: the time is an argument."""
+"""Computes the link status shown by `status` and `doctor`. This module does no I/O; callers pass in the time."""
 
 from __future__ import annotations
 
@@ -7,48 +7,50 @@ from typing import NamedTuple
 from souverix.formatting import format_whole_duration
 from souverix.node.link.effects import LinkClosed
 from souverix.node.link.link import Link
-from souverix.node.link.link_states import ESTABLISHED, LinkState, Trigger
+from souverix.node.link.link_states import ESTABLISHED, LinkState, LinkTrigger
 
-#: How long the dialling for a visit may take before the link counts as down, in seconds.
-VISIT_GRACE_S = 10.0
+#: Seconds that a scheduled connection may be overdue before the link is reported as down.
+SCHEDULE_GRACE_S = 10.0
 
 
 class LinkStatus(NamedTuple):
-    """Whether the link is as it should be, and the same in words."""
+    """Whether the link is healthy, with a human-readable description."""
 
     is_in_order: bool
     message: str
 
 
 class LinkWatch:
-    """Remembers since when a link is down, and why. Times are monotonic seconds."""
+    """Tracks when and why the link went down. Times are monotonic seconds."""
 
     def __init__(self, link: Link, now_s: float) -> None:
         self._link = link
-        #: Since when there should be a link. Between two visits, this is in the future.
+        #: The time from which the link is expected to be up. Between scheduled connections it is in the future.
         self._due_s = now_s
         self._last: LinkClosed | None = None
 
     def closed(self, effect: LinkClosed, now_s: float) -> None:
-        """Notes the end of a link, or of an attempt."""
+        """Records a closed link or a failed connection attempt."""
         self._last = effect
-        if effect.trigger is Trigger.VISIT_OVER:
+        if effect.trigger is LinkTrigger.VISIT_OVER:
             self._due_s = self._link.deadline_s()
         elif effect.was_established:
             self._due_s = now_s
 
     def status(self, now_s: float) -> LinkStatus:
-        """Returns how the link stands."""
-        link, last = self._link, self._last
+        """Returns the current link status."""
+        link, last_close = self._link, self._last
         if link.state is LinkState.ISOLATED:
-            return LinkStatus(False, f"linked to {link.address}, which has isolated this node")
+            return LinkStatus(
+                False, f"connected to {link.address}, but the controller has isolated this node"
+            )
         if link.state in ESTABLISHED:
-            return LinkStatus(True, f"linked to {link.address}")
-        cause = f"{link.address} has not answered yet"
-        if last is not None and last.trigger is not Trigger.VISIT_OVER:
-            cause = last.detail
-        elif last is not None and now_s < self._due_s + VISIT_GRACE_S:
-            due = format_whole_duration(max(self._due_s - now_s, 0))
-            return LinkStatus(True, f"between two visits; the next is due in {due}")
-        down = format_whole_duration(max(now_s - self._due_s, 0))
-        return LinkStatus(False, f"not linked for {down}: {cause}")
+            return LinkStatus(True, f"connected to {link.address}")
+        cause = f"{link.address} has not responded yet"
+        if last_close is not None and last_close.trigger is not LinkTrigger.VISIT_OVER:
+            cause = last_close.detail
+        elif last_close is not None and now_s < self._due_s + SCHEDULE_GRACE_S:
+            time_until_due = format_whole_duration(max(self._due_s - now_s, 0))
+            return LinkStatus(True, f"idle; next scheduled connection in {time_until_due}")
+        downtime = format_whole_duration(max(now_s - self._due_s, 0))
+        return LinkStatus(False, f"disconnected for {downtime}: {cause}")

@@ -1,4 +1,4 @@
-"""The agent's answer to a controller's challenge."""
+"""Builds the agent's response to a controller's challenge."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import sign_key_binding
 from souverix.node.link.effects import SendProof
-from souverix.node.link.signing import with_key
+from souverix.node.link.signing import run_with_key
 from souverix.node.storage.identity import Identity
 from souverix.tpm.errors import TpmError
 from souverix.trust.agent_proofs import (
@@ -24,7 +24,7 @@ from souverix.trust.secret_messages import confirmed
 from souverix.v1.reconnect_pb2 import EncryptionKey
 
 
-async def prove(
+async def build_proof(
     send: SendProof,
     node: str,
     run: str,
@@ -32,17 +32,18 @@ async def prove(
     secrets_key: Callable[[], bytes | None],
     credentials: Credentials | None,
 ) -> nodelink_pb2.AgentProof:
-    """Returns the proof of the agent's key. With `credentials`, it binds the key to the node's certificate.
+    """Returns a proof of possession of the agent key. With `credentials`, it also binds the key to the node
+    certificate.
 
-    `secrets_key` returns the public key for secret values of a node without a TPM, if it has one. Raises
-    StateUnavailable if the TPM does not sign.
+    On a node without a TPM, `secrets_key` returns the public key for encrypting secrets, or None. Raises
+    StateUnavailable if TPM signing fails.
     """
     fields = (send.controller, node, identity.source, run)
     key_binding = key_binding_message(*fields, identity.public_key, send.nonce)
     message = proof_message(*fields, send.nonce)
     if credentials is not None and credentials.tpm_keys is not None:
-        in_tpm = credentials.tpm_keys.secrets.public_key()
-        key: bytes | None = in_tpm.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
+        tpm_key = credentials.tpm_keys.secrets.public_key()
+        key: bytes | None = tpm_key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
     else:
         key = secrets_key()
     if credentials is None:
@@ -51,8 +52,8 @@ async def prove(
         )
     else:
         try:
-            proof = await with_key(
-                credentials, lambda: _vouched(credentials, node, key_binding, key)
+            proof = await run_with_key(
+                credentials, lambda: _sign_with_certificate(credentials, node, key_binding, key)
             )
         except TpmError as error:
             raise StateUnavailable(str(error)) from error
@@ -61,10 +62,10 @@ async def prove(
     return proof
 
 
-def _vouched(
+def _sign_with_certificate(
     credentials: Credentials, node: str, key_binding: bytes, secrets_key: bytes | None
 ) -> nodelink_pb2.AgentProof:
-    """Returns the parts of a proof that the key of the certificate signs."""
+    """Returns the parts of a proof that are signed with the certificate's private key."""
     proof = nodelink_pb2.AgentProof(voucher=sign_key_binding(credentials, key_binding))
     if secrets_key:
         message = encryption_key_message(node, secrets_key)

@@ -1,11 +1,11 @@
-"""Renews the certificate of an agent or a relay automatically, after two thirds of its lifetime.
+"""Automatically renews an agent's or relay's certificate after two thirds of its lifetime.
 
-If the certificate is not valid now, it is recovered at the enrollment listener. It may have expired, or it may start in
-the future because a clock was ahead when it was issued. This module only replaces the file. Other modules see the new
-certificate there, and change their streams.
+A certificate outside its validity period is recovered through the enrollment listener. It may have expired, or it may
+not be valid yet because the issuer's clock was fast. This module only replaces the certificate file; other modules
+detect the change and reconnect.
 
-A rotation makes a certificate due at once. A machine that has missed one cannot connect. So while its dials fail, it
-asks the enrollment listener whether roots or authorities have changed, or its domain has moved.
+A CA rotation makes renewal due immediately. A machine that missed a rotation cannot connect, so while its connections
+fail, it asks the enrollment listener whether the CAs have changed or its domain has moved.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from souverix.join.listener import (
 )
 from souverix.node.clock import wait_for_any
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.joining import Sign, own_controller, recover, signed_request
+from souverix.node.link.joining import Sign, build_signed_request, find_own_controller, recover
 from souverix.node.link.signing import next_key
 from souverix.node.logs import EventLog
 from souverix.trust.authority import RENEWABLE_AT, issue_time, renewal_time
@@ -43,33 +43,37 @@ from souverix.trust.files import Credentials
 from souverix.trust.keys import TlsKey
 
 POLL_S = 30.0
-"""How often, in seconds, the renewer checks whether the certificate is due."""
+"""Interval in seconds for checking whether renewal is due."""
 
 INITIAL_PAUSE_S = 30.0
 MAX_PAUSE_S = 900.0
-"""Pauses after a failure, in seconds. They double, which gives about thirty attempts in eight hours."""
+"""Initial and maximum retry delay in seconds. The delay doubles, which allows about 30 attempts in eight hours."""
 
-MAX_WAIT_SHARE = 1 / 20
-"""Longest wait between two checks or attempts, as a fraction of the lifetime. It only affects short lifetimes."""
+MAX_WAIT_FRACTION = 1 / 20
+"""Maximum wait between checks or attempts, as a fraction of the certificate lifetime. Matters only for short
+lifetimes.
+"""
 
 MAX_RECOVERY_PAUSE_S = 120.0
-"""Longest pause while the certificate is not valid. The node is locked out until it asks again."""
+"""Maximum retry delay while the certificate is invalid, because the node is locked out until a retry succeeds."""
 
-INITIAL_DOUBT_S = 10.0
-"""Longest time for which dials fail before the enrollment listener is asked, in seconds. It doubles up to
-`MAX_PAUSE_S`. Most outages are fail-overs, and are over by then."""
+INITIAL_TRUST_CHECK_DELAY_S = 10.0
+"""Initial delay in seconds between a connection failure and asking the enrollment listener for CA changes.
 
-SPREAD = 0.25
-"""Fraction of the remaining lifetime over which machines that were enrolled together spread their renewals."""
+It doubles up to `MAX_PAUSE_S`. Most outages are failovers, which end within this delay.
+"""
+
+RENEWAL_JITTER = 0.25
+"""Renewal jitter as a fraction of the remaining lifetime, so that machines enrolled together do not renew together."""
 
 
 @dataclass(eq=False)
 class Renewer:
-    """Keeps one certificate valid.
+    """Renews one certificate before it expires.
 
-    `to_server` returns the TLS settings for `addresses`. `enrollment` are the addresses of listeners where an expired
-    certificate is recovered; without them, a person must do it. `refused` is called if a controller refuses.
-    `sign_as_agent` is needed to recover a certificate whose authority is withdrawn.
+    `to_server` returns the TLS configuration for `addresses`. `enrollment` lists the enrollment listeners used to
+    recover an expired certificate; if it is empty, recovery is manual. `on_rejected` is called when a controller
+    rejects a request. `sign_as_agent` is required to recover a certificate whose CA was withdrawn.
     """
 
     certificate: AgentCertificate
@@ -84,7 +88,7 @@ class Renewer:
         self._log = EventLog(self.certificate.identity.name)
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Renews until `stop` is set."""
+        """Renews the certificate whenever it is due, until `stop` is set."""
         async with asyncio.TaskGroup() as tasks:
             catching_up = tasks.create_task(self._catch_up())
             await self._renew_when_due(stop)
@@ -92,19 +96,23 @@ class Renewer:
             catching_up.cancel()
 
     async def _catch_up(self) -> None:
-        """Asks the enrollment listener for roots and authorities while dials fail, until cancelled."""
-        in_doubt, pause_s = self.certificate.is_in_doubt, INITIAL_DOUBT_S
+        """Polls the enrollment listener for CA changes and domain moves while connections fail. Runs until
+        cancelled.
+        """
+        connect_failing, pause_s = self.certificate.is_in_doubt, INITIAL_TRUST_CHECK_DELAY_S
         while True:
-            if not in_doubt.is_set():
-                pause_s = INITIAL_DOUBT_S
-                await in_doubt.wait()
+            if not connect_failing.is_set():
+                pause_s = INITIAL_TRUST_CHECK_DELAY_S
+                await connect_failing.wait()
             await asyncio.sleep(pause_s * (0.5 + self.chance() / 2))
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
-            if in_doubt.is_set() and self.enrollment:
+            if connect_failing.is_set() and self.enrollment:
                 try:
-                    verified = await own_controller(self.enrollment, self.certificate.current())
+                    verified = await find_own_controller(
+                        self.enrollment, self.certificate.current()
+                    )
                 except JoinUnavailable:
-                    continue  # The failed dials are logged, and say the same.
+                    continue  # The failed connection attempts already log this.
                 except JoinRefused as error:
                     self._log.error("trust_update_failed", cause=error)
                 else:
@@ -116,31 +124,34 @@ class Renewer:
 
     async def _renew_when_due(self, stop: asyncio.Event) -> None:
         if not self.certificate.is_replaceable:
-            self._log.warning("renewal_failed", cause="certificate and key lie in two files")
+            self._log.warning(
+                "renewal_failed",
+                cause="automatic renewal requires the certificate and key to be in the same file",
+            )
             return
-        pause_s, part = INITIAL_PAUSE_S, self.chance() * SPREAD
+        pause_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
         while not stop.is_set():
             leaf = self.certificate.current().leaf
             due = renewal_time(leaf)
-            due += (leaf.not_valid_after_utc - due) * part
+            due += (leaf.not_valid_after_utc - due) * jitter
             wait_s, outdated = POLL_S, self.certificate.is_outdated
-            if datetime.now(UTC) >= due or _is_unusable(leaf) or outdated.is_set():
+            if datetime.now(UTC) >= due or _is_outside_validity(leaf) or outdated.is_set():
                 if await self.renew():
-                    pause_s, part = INITIAL_PAUSE_S, self.chance() * SPREAD
+                    pause_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
                 else:
-                    if _is_unusable(leaf) or outdated.is_set():
+                    if _is_outside_validity(leaf) or outdated.is_set():
                         pause_s = min(pause_s, MAX_RECOVERY_PAUSE_S)
                     wait_s = pause_s * (0.5 + self.chance() / 2)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
             lifetime_s = (leaf.not_valid_after_utc - issue_time(leaf)).total_seconds()
-            wait_s = min(wait_s, max(1.0, lifetime_s * MAX_WAIT_SHARE))
+            wait_s = min(wait_s, max(1.0, lifetime_s * MAX_WAIT_FRACTION))
             await wait_for_any(stop, *(() if outdated.is_set() else (outdated,)), timeout_s=wait_s)
 
     async def prepare_pause(self, pause_s: float) -> float:
-        """For an agent that connects at intervals: renews now if the certificate would be due during a pause.
+        """Renews the certificate early if it would become due before the next scheduled connection.
 
-        Returns the pause in seconds, or a shorter one that ends when the certificate is due. Whatever the node's clock
-        shows, that is after one third of a lifetime at the earliest, and after two thirds at the latest.
+        Returns `pause_s`, shortened if necessary so that the agent reconnects when renewal is due. Even if the node's
+        clock is wrong, a shortened pause lasts between one third and two thirds of the certificate lifetime.
         """
         if not self.certificate.is_replaceable:
             return pause_s
@@ -153,17 +164,20 @@ class Renewer:
         return min(pause_s, (due - start).total_seconds())
 
     async def renew(self) -> bool:
-        """Renews now, at the first address that answers. Returns whether it succeeded."""
+        """Renews the certificate through the first address that responds. Returns whether renewal succeeded."""
         old = self.certificate.current()
         key = next_key(old)
         addresses, call = self.addresses, self._request_renewal
-        is_refused = self.certificate.is_outdated.is_set() and self.certificate.is_in_doubt.is_set()
-        if _is_unusable(old.leaf) or (is_refused and self.enrollment):
+        is_rejected = (
+            self.certificate.is_outdated.is_set() and self.certificate.is_in_doubt.is_set()
+        )
+        if _is_outside_validity(old.leaf) or (is_rejected and self.enrollment):
             addresses, call = self.enrollment, self._recover
             if not addresses:
                 self._log.error(
                     "certificate_invalid",
-                    cause="name the enrollment listener (--enrollment HOST:PORT), or run souverix-node recover",
+                    cause="automatic recovery requires --enrollment HOST:PORT; set it or run "
+                    "`souverix-node recover`",
                 )
                 return False
         try:
@@ -174,7 +188,8 @@ class Renewer:
                 self.refused()
             return False
         if self.certificate.current().leaf != old.leaf:
-            return True  # It was replaced meanwhile, perhaps for keys in a TPM, which must not be lost.
+            # The certificate was replaced concurrently. Keep it, because it may be for new TPM keys.
+            return True
         try:
             self.certificate.replace(
                 Credentials(key, issued.certificates, issued.roots, old.tpm_keys)
@@ -192,25 +207,25 @@ class Renewer:
     async def _request_renewal(
         self, addresses: Sequence[str], old: Credentials, key: TlsKey
     ) -> IssuedChain:
-        request, signature = await signed_request(old, key, b"")
+        request, signature = await build_signed_request(old, key, b"")
         call_request = renewal_pb2.RenewCertificateRequest(
             certificate=to_der(old.leaf), request=request, signature=signature
         )
 
-        async def ask(connection: Connection) -> Any:
+        async def send_request(connection: Connection) -> Any:
             stub = renewal_pb2_grpc.RenewalServiceStub(connection.channel)
             return await stub.RenewCertificate(call_request, timeout=CALL_TIMEOUT_S)
 
         try:
             async with Dialer(OPTIONS) as dialer:
-                answer = await dialer.ask(addresses, self.to_server(), ask)
+                response = await dialer.ask(addresses, self.to_server(), send_request)
         except grpc.aio.AioRpcError as error:
             raise JoinUnavailable(format_rpc_error(error)) from error
         identity = old.identity
         return check_issued(
-            answer.issued, old.roots, key, (identity.kind,), old.path, identity.name
+            response.issued, old.roots, key, (identity.kind,), old.path, identity.name
         )
 
 
-def _is_unusable(leaf: x509.Certificate) -> bool:
+def _is_outside_validity(leaf: x509.Certificate) -> bool:
     return not leaf.not_valid_before_utc <= datetime.now(UTC) <= leaf.not_valid_after_utc

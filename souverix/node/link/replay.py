@@ -1,7 +1,7 @@
-"""Splits the backlog into chunks when it is the node's turn to replay.
+"""Splits the report backlog into chunks when it is the node's turn to replay.
 
-It decides where chunks and replays end, and computes the hash chain over their reports. It deletes nothing: the backlog
-deletes a report when the controller has acknowledged it.
+This module decides where each chunk and the replay end, and computes the hash chain over the reports. Reports stay in
+the backlog until the controller acknowledges them.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from souverix.trust.agent_proofs import (
 )
 
 CHUNK_BYTES = 128 * 1024
-"""Most bytes of reports in a chunk, even on a fast link. The controller accepts four times as many."""
+"""Maximum report bytes per chunk, even on a fast link. The controller's limit is four times as large."""
 
 CHUNK_REPORTS = 256
-"""Most reports in a chunk: as many as the controller commits at once."""
+"""Maximum number of reports per chunk, equal to the number that the controller commits at once."""
 
 
 class Replay:
-    """One replay: the reports that wait at the node now, up to the controller's limits."""
+    """One replay of the reports currently in the backlog, up to the controller's limits."""
 
     def __init__(
         self,
@@ -37,9 +37,9 @@ class Replay:
         token: bytes | None,
         turn: nodelink_pb2.ReplayTurn,
     ) -> None:
-        """`token` is that of the session; None if there is none, because a relay stores the reports.
+        """Starts a replay. `token` is the session token, or None if the reports are sent to a relay for storage.
 
-        Raises ReplayRefused if the controller wants reports that are deleted or never existed; StateUnavailable.
+        Raises StateUnavailable, or ReplayRefused if the controller requests reports that were deleted or never existed.
         """
         self._backlog = backlog
         self._identity = identity
@@ -47,8 +47,8 @@ class Replay:
         self._turn = turn
         if turn.first_sequence != backlog.acknowledged + 1:
             raise ReplayRefused(
-                f"the controller wants reports from {turn.first_sequence}, the oldest that waits is "
-                f"{backlog.acknowledged + 1}"
+                f"the controller requested a replay from report {turn.first_sequence}, but the "
+                f"backlog starts at {backlog.acknowledged + 1}"
             )
         self._remaining = backlog.waiting
         self._sent = 0
@@ -60,7 +60,9 @@ class Replay:
 
     @classmethod
     def for_relay_store(cls, backlog: Backlog, identity: Identity) -> Replay:
-        """The batch for a relay that offers to store reports. The relay has no say in it. Raises StateUnavailable."""
+        """Starts a replay to a relay's store, with fixed limits that the relay cannot change. Raises
+        StateUnavailable.
+        """
         turn = nodelink_pb2.ReplayTurn(
             first_sequence=backlog.acknowledged + 1,
             max_reports=MAX_CUSTODY_REPORTS,
@@ -69,18 +71,18 @@ class Replay:
         return cls(backlog, identity, None, turn)
 
     def next_chunk(self, max_bytes: int) -> nodelink_pb2.ReplayChunk:
-        """The next chunk: as many reports as fit into `max_bytes`, or one that is larger. The last chunk is signed.
+        """Returns the next chunk, with as many reports as fit in `max_bytes`, or a single larger report.
 
-        A batch that a relay stores and forwards is a single chunk by the protocol. Raises StateUnavailable.
+        The last chunk is signed. A batch for a relay's store is always a single chunk. Raises StateUnavailable.
         """
-        room_bytes = min(max_bytes, CHUNK_BYTES)
+        remaining_bytes = min(max_bytes, CHUNK_BYTES)
         chunk = nodelink_pb2.ReplayChunk(number=self._number, first_sequence=self._last + 1)
         while len(chunk.reports) < CHUNK_REPORTS and not self._is_full():
-            raw = self._next_report(room_bytes if chunk.reports else math.inf)
+            raw = self._next_report(remaining_bytes if chunk.reports else math.inf)
             if raw is None:
                 break
             chunk.reports.append(raw)
-            room_bytes -= len(raw)
+            remaining_bytes -= len(raw)
         self._number += 1
         chunk.chain_hash = self._head
         if self._is_full() or not chunk.reports or self._token is None:
@@ -93,7 +95,7 @@ class Replay:
         return chunk
 
     def _skip_staged(self) -> None:
-        """Continue after the reports that the controller staged before the link was lost, if the hashes agree."""
+        """Skips the reports that the controller staged before the link was lost, if the chain hashes match."""
         turn = self._turn
         initial = (self._remaining, self._sent, self._size, self._last, self._head)
         while self._last < turn.staged_sequence:
@@ -105,11 +107,11 @@ class Replay:
             self._remaining, self._sent, self._size, self._last, self._head = initial
 
     def _is_full(self) -> bool:
-        bounds = self._turn
+        limits = self._turn
         return (
             not self._remaining
-            or self._sent >= bounds.max_reports
-            or (bool(bounds.max_bytes) and self._size >= bounds.max_bytes)
+            or self._sent >= limits.max_reports
+            or (bool(limits.max_bytes) and self._size >= limits.max_bytes)
         )
 
     def _next_report(self, max_bytes: float = math.inf) -> bytes | None:

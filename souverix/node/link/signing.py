@@ -1,4 +1,4 @@
-"""Uses the key of a node's certificate, which is in a file or in a TPM."""
+"""Helpers for using the node certificate's private key, which is stored in a file or a TPM."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from souverix.trust.keys import TlsKey, new_tls_key
 
 T = TypeVar("T")
 
-#: The errors after which keys never work again here.
-KEYS_LOST = (TpmClearedError, OtherTpmError)
+#: Errors that mean that the keys are permanently unusable on this host.
+KEY_LOSS_ERRORS = (TpmClearedError, OtherTpmError)
 
 
-async def with_key(credentials: Credentials, work: Callable[[], T]) -> T:
-    """Returns the result of `work`, which signs. With keys in a TPM, it runs on the TPM's thread. Raises TpmError."""
+async def run_with_key(credentials: Credentials, work: Callable[[], T]) -> T:
+    """Runs a signing operation, on the TPM's thread if the keys are in a TPM. Raises TpmError."""
     if credentials.tpm_keys is None:
         return work()
     return await credentials.tpm_keys.tpm.run(work)
 
 
 def next_key(credentials: Credentials) -> TlsKey:
-    """Returns the key for the next certificate. One in a TPM stays, because the controller accepts no other."""
+    """Returns the key for the next certificate. A TPM key is reused, because the controller accepts no other key."""
     return credentials.key if credentials.tpm_keys else new_tls_key()

@@ -1,7 +1,8 @@
-"""A running agent tells `status` and `doctor` how its link stands, and which file has its key.
+"""The socket through which `status` and `doctor` query a running agent's link status and key file.
 
-A file would be wrong when the agent hangs or the disk is full, and would be written at every attempt. So this is a
-socket in Linux's abstract namespace, named after the state directory. It has no permissions: both ends check the user.
+A status file would go stale if the agent hung or the disk filled up, and would need a write for every connection
+attempt. The socket is in Linux's abstract namespace and is named after the state directory. Abstract sockets have no
+permissions, so both ends check the peer's UID.
 """
 
 from __future__ import annotations
@@ -18,24 +19,24 @@ from typing import Any
 
 from souverix.node.link.link_status import LinkStatus
 
-#: Time limit for the answer, in seconds.
-ANSWER_TIMEOUT_S = 10.0
+#: Response timeout in seconds.
+RESPONSE_TIMEOUT_S = 10.0
 
-#: Longest message, in characters. It can quote a controller or a relay.
+#: Maximum message length in characters. The message can contain text from a controller or relay.
 MAX_MESSAGE_LENGTH = 2048
 
-#: `struct ucred`: process, user and group.
+#: `struct ucred`: PID, UID and GID.
 _CREDENTIALS = struct.Struct("iII")
 
 
 @contextlib.asynccontextmanager
-async def telling_status(
+async def serve_status(
     state_dir: Path, status: Callable[[], LinkStatus], key_file: Path | None
 ) -> AsyncIterator[None]:
-    """Answers within the block. If another process has taken the name, the agent runs without."""
+    """Serves status queries for the duration of the block. Does nothing if the socket name is already in use."""
 
-    def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if _user_of(writer.get_extra_info("socket")) in (0, os.geteuid()):
+    def respond(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if _peer_uid(writer.get_extra_info("socket")) in (0, os.geteuid()):
             is_in_order, message = status()
             fields = {
                 "is_in_order": is_in_order,
@@ -47,37 +48,39 @@ async def telling_status(
 
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
-            stack.callback((await asyncio.start_unix_server(answer, _name(state_dir))).close)
+            stack.callback(
+                (await asyncio.start_unix_server(respond, _socket_name(state_dir))).close
+            )
         yield
 
 
-def ask_agent(state_dir: Path) -> LinkStatus | None:
-    """Returns what the agent of a state directory says. None: it gives no answer."""
-    answer = _ask(state_dir)
-    return LinkStatus(answer["is_in_order"], answer["message"]) if answer else None
+def query_link_status(state_dir: Path) -> LinkStatus | None:
+    """Returns the link status of the agent that uses `state_dir`, or None if it does not respond."""
+    response = _query(state_dir)
+    return LinkStatus(response["is_in_order"], response["message"]) if response else None
 
 
-def ask_key_file(state_dir: Path) -> Path | None:
-    """Returns the file with the key of the agent's certificate. None: it has none, or gives no answer."""
-    key_file = _ask(state_dir).get("key_file")
+def query_key_file(state_dir: Path) -> Path | None:
+    """Returns the path of the running agent's TLS key file, or None if it has none or does not respond."""
+    key_file = _query(state_dir).get("key_file")
     return Path(key_file) if key_file else None
 
 
-def _ask(state_dir: Path) -> dict[str, Any]:
+def _query(state_dir: Path) -> dict[str, Any]:
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(ANSWER_TIMEOUT_S)
-        connection.connect(_name(state_dir))
-        if _user_of(connection) in (0, state_dir.stat().st_uid):
-            with connection.makefile("rb") as answer:
-                return dict(json.loads(answer.readline()))
+        connection.settimeout(RESPONSE_TIMEOUT_S)
+        connection.connect(_socket_name(state_dir))
+        if _peer_uid(connection) in (0, state_dir.stat().st_uid):
+            with connection.makefile("rb") as response:
+                return dict(json.loads(response.readline()))
     return {}
 
 
-def _name(state_dir: Path) -> str:
-    found = state_dir.stat()
-    return f"\0souverix-node/{found.st_dev}/{found.st_ino}"
+def _socket_name(state_dir: Path) -> str:
+    dir_stat = state_dir.stat()
+    return f"\0souverix-node/{dir_stat.st_dev}/{dir_stat.st_ino}"
 
 
-def _user_of(connection: Any) -> int:
+def _peer_uid(connection: Any) -> int:
     raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(raw)[1])

@@ -1,6 +1,7 @@
-"""Gets a certificate for keys in a TPM: for a new node, for one with keys in files, and after a repair of its TPM.
+"""Obtains a certificate for TPM keys: for a new node, a node switching from key files, or after a TPM repair.
 
-The new keys are stored first, and replace the old ones together with the certificate. So each step can be repeated.
+New keys are first saved to a pending file, and replace the old keys only together with their certificate. Every step
+can therefore be retried.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from souverix.join.listener import (
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.addresses import AddressBook
-from souverix.node.link.joining import PendingApproval, Sign, ask_own_controller
-from souverix.node.link.signing import KEYS_LOST
+from souverix.node.link.joining import PendingApproval, Sign, call_own_controller
+from souverix.node.link.signing import KEY_LOSS_ERRORS
 from souverix.node.settings import Settings
 from souverix.node.storage.identity import stored_agent_key
 from souverix.tpm.device import Tpm, tpm_at
@@ -52,30 +53,30 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TpmEnrollment:
-    """The enrollment of one machine by its TPM."""
+    """The TPM-based enrollment of one machine."""
 
     tpm: Tpm
     settings: Settings
-    #: Where the certificate is kept.
+    #: The certificate, key and root CA files.
     paths: files.TrustFiles
     #: Enrollment listeners.
     addresses: Sequence[str]
-    #: How the controller is recognised: by the node's present credentials, or else by what the installer says.
+    #: How to verify the controller: with the node's current credentials, or with root CAs pinned by the operator.
     trust: files.Credentials | PinnedRoots
-    #: DOMAIN.ID.SECRET. Empty: a list or a person admits the TPM.
+    #: DOMAIN.ID.SECRET. If empty, the TPM must be registered in advance or approved by an operator.
     token: str = ""
-    #: None: the disk has no agent key.
+    #: Signs with the agent key. None if the node has no agent key.
     sign_as_agent: Sign | None = None
-    #: Id of the run of the agent that asks. Empty: a command asks.
+    #: The requesting agent's run ID. Empty if the request comes from a CLI command.
     run: str = ""
 
     @property
     def pending_file(self) -> Path:
-        """The file with the keys that have no certificate yet."""
+        """The file that stores the keys until their certificate is issued."""
         return self.paths.key.with_name(TPM_KEYS_FILE)
 
     async def ask(self) -> files.Credentials | PendingApproval:
-        """Asks once. Raises JoinRefused, JoinUnavailable (also for the TPM), TrustError."""
+        """Makes one enrollment attempt. Raises JoinRefused, JoinUnavailable (including for TPM errors), TrustError."""
         keys = await self._in_tpm(self._pending_keys)
 
         async def prove(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
@@ -85,7 +86,7 @@ class TpmEnrollment:
             domain = self.token.partition(".")[0] if self.token else None
             outcome = await call_controller(self.addresses, domain, self.trust, prove)
         else:
-            outcome = await ask_own_controller(self.addresses, self.trust, prove)
+            outcome = await call_own_controller(self.addresses, self.trust, prove)
         if isinstance(outcome, PendingApproval):
             return outcome
         return files.Credentials(keys.tls, outcome.certificates, outcome.roots, keys)
@@ -97,9 +98,9 @@ class TpmEnrollment:
             raise JoinUnavailable(str(error)) from error
 
     def _pending_keys(self) -> NodeKeys:
-        """Returns the first keys that this TPM can use: those of an earlier attempt, the present ones, or new ones."""
-        present = None if isinstance(self.trust, PinnedRoots) else self.trust.tpm_keys
-        for keys in (stored_keys(self.pending_file), present):
+        """Returns keys that work with this TPM, preferring pending keys, then the current keys, then new keys."""
+        current_keys = None if isinstance(self.trust, PinnedRoots) else self.trust.tpm_keys
+        for keys in (read_pending_keys(self.pending_file), current_keys):
             if keys is not None and keys.tpm.path == self.tpm.path and _is_usable(keys):
                 return keys
         keys = NodeKeys.create(self.tpm)
@@ -110,30 +111,36 @@ class TpmEnrollment:
         self, keys: NodeKeys, verified: VerifiedController, stub: Any
     ) -> IssuedChain | PendingApproval:
         old = None if isinstance(self.trust, PinnedRoots) else self.trust
-        in_file = old if old and not old.tpm_keys else None
+        file_credentials = old if old and not old.tpm_keys else None
         node = old.identity.name if old else self.settings.node
-        offered = await self._in_tpm(self.tpm.endorsement_keys)
+        endorsement_keys = await self._in_tpm(self.tpm.endorsement_keys)
         claim = join_pb2.TpmClaim(
             endorsement_keys=[
-                {"public": each.public.data, "certificate": each.certificate} for each in offered
+                {"public": endorsement_key.public.data, "certificate": endorsement_key.certificate}
+                for endorsement_key in endorsement_keys
             ],
             attestation_key=keys.attestation.public.data,
             tls_key=keys.tls.public.data,
             secrets_key=keys.secrets.public.data,
             node=node,
             token=self.token,
-            certificate=to_der(in_file.leaf) if in_file else b"",
+            certificate=to_der(file_credentials.leaf) if file_credentials else b"",
             run=self.run,
         ).SerializeToString()
-        beginning = join_pb2.BeginTpmEnrollmentRequest(claim=claim)
-        challenge = await call_join_method(verified.route, stub.BeginTpmEnrollment, beginning)
+        start_request = join_pb2.BeginTpmEnrollmentRequest(claim=claim)
+        challenge = await call_join_method(verified.route, stub.BeginTpmEnrollment, start_request)
 
         def answer_challenge() -> join_pb2.EnrollByTpmRequest:
             request = join_pb2.EnrollByTpmRequest(claim=claim, nonce=challenge.nonce)
-            for each, sent in zip(offered, challenge.credentials, strict=False):
+            for endorsement_key, credential in zip(
+                endorsement_keys, challenge.credentials, strict=False
+            ):
                 request.activated.append(
                     self.tpm.activate(
-                        each, keys.attestation.wrapped, sent.blob, sent.encrypted_seed
+                        endorsement_key,
+                        keys.attestation.wrapped,
+                        credential.blob,
+                        credential.encrypted_seed,
                     )
                 )
             digest = tpm_claim_digest(challenge.nonce, claim)
@@ -148,50 +155,53 @@ class TpmEnrollment:
 
         request = await self._in_tpm(answer_challenge)
         message = tpm_claim_message(challenge.nonce, claim)
-        if in_file:
-            request.certificate_signature = sign_with_tls_key(in_file.key, message)
+        if file_credentials:
+            request.certificate_signature = sign_with_tls_key(file_credentials.key, message)
         if self.sign_as_agent:
             request.agent_signature = self.sign_as_agent(message)
-        answer = await call_join_method(verified.route, stub.EnrollByTpm, request)
-        if answer.HasField("pending"):
-            return PendingApproval.of(answer.pending)
+        response = await call_join_method(verified.route, stub.EnrollByTpm, request)
+        if response.HasField("pending"):
+            return PendingApproval.of(response.pending)
         issued = check_issued(
-            answer.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
+            response.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
         )
-        if node not in ("", given := identity_of(issued.certificates[0]).name):
+        if node not in ("", issued_name := identity_of(issued.certificates[0]).name):
             raise JoinRefused(
-                f"the controller knows this TPM as {given}, not as {node}: name no node, or that one"
+                f"this TPM is registered for node {issued_name}, not {node}; omit the node ID or use {issued_name}"
             )
         return issued
 
 
-def stored_keys(path: Path) -> NodeKeys | None:
-    """Returns the keys that wait for a certificate in a file, if it exists. Raises FilesUnusable."""
+def read_pending_keys(path: Path) -> NodeKeys | None:
+    """Reads the keys that are waiting for a certificate, or returns None if there is no file. Raises FilesUnusable."""
     return files.tpm_keys_in(path, read_bounded(path, MAX_KEY_BYTES)) if path.exists() else None
 
 
 def _is_usable(keys: NodeKeys) -> bool:
-    """Tells whether keys are of this TPM, and younger than its last clearing. Raises TpmError if it cannot tell."""
+    """Returns whether this TPM created the keys and has not been cleared since. Raises TpmError if the check fails."""
     try:
         keys.check()
-    except KEYS_LOST:
+    except KEY_LOSS_ERRORS:
         return False
     return True
 
 
 @contextmanager
-def only_enrollment(directory: Path) -> Iterator[None]:
-    """Keeps a command and the agent from binding different keys at once. Raises JoinUnavailable, FilesUnusable."""
+def lock_enrollment(directory: Path) -> Iterator[None]:
+    """Locks `directory`, so that a CLI command and the agent cannot enroll different keys concurrently.
+
+    Raises JoinUnavailable, FilesUnusable.
+    """
     try:
         directory.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(directory, os.O_RDONLY)
     except OSError as error:
-        raise FilesUnusable(f"{directory} cannot be used: {error.strerror}") from error
+        raise FilesUnusable(f"cannot use directory {directory}: {error.strerror}") from error
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise JoinUnavailable(f"another process enrolls in {directory} now") from error
+            raise JoinUnavailable(f"another enrollment is in progress in {directory}") from error
         yield
     finally:
         os.close(descriptor)
@@ -205,14 +215,16 @@ async def enroll_by_tpm(
     token: str,
     timeout_s: float,
 ) -> None:
-    """For the installer: enrolls the machine, and waits for up to `timeout_s` for TPM, controller and approval.
+    """Enrolls the machine from the command line, waiting up to `timeout_s` for the TPM, the controller and approval.
 
     Raises SettingsInvalid, StateDirUnusable, JoinRefused, JoinUnavailable, TrustError.
     """
     old = None if isinstance(trust, PinnedRoots) else trust
     if settings.listen or (old and old.identity.kind is not Kind.NODE):
-        raise SettingsInvalid("a relay needs its key in a file, for its listener: leave out --tpm")
-    agent = stored_agent_key(Path(settings.state_dir)) if settings.state_dir else None
+        raise SettingsInvalid(
+            "--tpm is not supported for relays, because a relay's TLS listener requires a key file"
+        )
+    agent_key = stored_agent_key(Path(settings.state_dir)) if settings.state_dir else None
     enrollment = TpmEnrollment(
         tpm=tpm_at(device),
         settings=settings,
@@ -220,19 +232,19 @@ async def enroll_by_tpm(
         addresses=AddressBook(settings).enrollment,
         trust=trust,
         token=token,
-        sign_as_agent=agent.sign if agent else None,
+        sign_as_agent=agent_key.sign if agent_key else None,
     )
     deadline_s, directory = time.monotonic() + timeout_s, paths.key.parent
-    with ExitStack() as held:
+    with ExitStack() as stack:
 
         async def lock() -> None:
-            held.enter_context(only_enrollment(directory))
+            stack.enter_context(lock_enrollment(directory))
 
         await retry_until_available(deadline_s, lock)
         try:
-            new = await _approved(enrollment, deadline_s)
+            new = await _wait_for_approval(enrollment, deadline_s)
         except JoinRefused:
-            enrollment.pending_file.unlink(missing_ok=True)  # Or the agent would go on asking.
+            enrollment.pending_file.unlink(missing_ok=True)  # Stop the agent from retrying.
             raise
         if old:
             write_credentials(paths, paths.read(), new)
@@ -241,21 +253,21 @@ async def enroll_by_tpm(
             files.write_identity(directory, new.key_pem, new.certificates)
         enrollment.pending_file.unlink(missing_ok=True)
     click.echo(
-        f"{new.identity.name} is enrolled in {new.identity.domain}, with its keys in the TPM {device}: "
-        f"{paths.certificate}, good until {new.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+        f"{new.identity.name} is enrolled in {new.identity.domain} with keys in TPM {device}: "
+        f"{paths.certificate}, valid until {new.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
     )
 
 
-async def _approved(enrollment: TpmEnrollment, deadline_s: float) -> files.Credentials:
-    said = ""
+async def _wait_for_approval(enrollment: TpmEnrollment, deadline_s: float) -> files.Credentials:
+    last_message = ""
     while isinstance(
         outcome := await retry_until_available(deadline_s, enrollment.ask), PendingApproval
     ):
-        if outcome.message != said:
-            click.echo(said := outcome.message)
+        if outcome.message != last_message:
+            click.echo(last_message := outcome.message)
         if time.monotonic() + outcome.retry_after_s > deadline_s:
             raise JoinUnavailable(
-                "the TPM still waits for approval; run the same command again to go on waiting"
+                "the TPM is still waiting for approval; run the same command again to keep waiting"
             )
         await asyncio.sleep(outcome.retry_after_s)
     return outcome

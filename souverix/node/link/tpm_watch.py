@@ -1,4 +1,4 @@
-"""Lets a running agent enroll by its TPM: after the TPM was cleared or replaced, and to finish a move of its keys."""
+"""Re-enrolls a running agent after its TPM was cleared or replaced, or to finish a switch to TPM keys."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import PendingApproval, Sign
-from souverix.node.link.signing import KEYS_LOST, with_key
+from souverix.node.link.signing import KEY_LOSS_ERRORS, run_with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.tpm.errors import TpmError
@@ -18,19 +18,19 @@ from souverix.trust.channels import signing_channels
 from souverix.trust.errors import TrustError
 
 POLL_S = 30.0
-"""Pause between two looks, in seconds. It doubles while the agent asks in vain, up to `MAX_PAUSE_S`."""
+"""Poll interval in seconds. It doubles after each unsuccessful enrollment attempt, up to `MAX_PAUSE_S`."""
 
 MAX_PAUSE_S = 240.0
 
 MAX_SIGNING_CHANNELS = 1000
-"""The agent restarts after so many channels with a key in a TPM, because gRPC loses some 2 kB of memory with each."""
+"""Number of TPM-backed channels after which the agent restarts, because gRPC leaks about 2 kB for each."""
 
 
 @dataclass(eq=False)
 class TpmWatch:
-    """Watches the keys of one agent.
+    """Monitors an agent's TPM keys.
 
-    `enrollment` are the addresses of the enrollment listeners. `refused` is called if a controller refuses.
+    `enrollment` lists the enrollment listener addresses. `on_rejected` is called when a controller rejects a request.
     """
 
     settings: Settings
@@ -46,53 +46,61 @@ class TpmWatch:
         self._pending_file = self.certificate.files.key.with_name(TPM_KEYS_FILE)
 
     async def run(self) -> None:
-        """Watches until it is cancelled."""
+        """Monitors the keys until cancelled."""
         pause_s = POLL_S
         while signing_channels() < MAX_SIGNING_CHANNELS:
-            is_settled = True
+            is_done = True
             try:
                 if await self._has_lost_keys() or self._pending_file.exists():
-                    is_settled = False
-                    is_settled = await self._enroll()
+                    is_done = False
+                    is_done = await self._enroll()
             except (JoinRefused, JoinUnavailable, TrustError, OSError) as error:
                 self._log.error("tpm_enrollment_failed", cause=error)
                 if isinstance(error, JoinRefused):
                     self.refused()
-            await asyncio.sleep(POLL_S if is_settled else pause_s)
-            pause_s = POLL_S if is_settled else min(2 * pause_s, MAX_PAUSE_S)
-        self._log.info("agent_restarts", cause="to free the memory of its closed connections")
+            await asyncio.sleep(POLL_S if is_done else pause_s)
+            pause_s = POLL_S if is_done else min(2 * pause_s, MAX_PAUSE_S)
+        self._log.info(
+            "agent_restarts", cause="reclaiming memory leaked by closed TPM-backed connections"
+        )
         self.restart()
 
     async def _has_lost_keys(self) -> bool:
-        own = self.certificate.current()
-        # Also while linked: an open link outlives its key.
-        if own.tpm_keys is None:
+        credentials = self.certificate.current()
+        # Check even while connected, because an established TLS connection keeps working after its key is lost.
+        if credentials.tpm_keys is None:
             return False
         try:
-            await with_key(own, own.tpm_keys.check)
+            await run_with_key(credentials, credentials.tpm_keys.check)
         except TpmError as error:
             self._log.error("tpm_unusable", cause=error)
-            return isinstance(error, KEYS_LOST)
+            return isinstance(error, KEY_LOSS_ERRORS)
         return False
 
     async def _enroll(self) -> bool:
-        """Asks once. Returns whether nothing is left to do."""
-        # Imported here, so that an agent without a TPM does not have it in its memory.
-        from souverix.node.link.tpm_enrolling import TpmEnrollment, only_enrollment, stored_keys
+        """Makes one enrollment attempt. Returns False if approval is still pending."""
+        # Imported lazily to save memory in agents without a TPM.
+        from souverix.node.link.tpm_enrolling import (
+            TpmEnrollment,
+            lock_enrollment,
+            read_pending_keys,
+        )
 
         if not self.enrollment:
-            raise JoinUnavailable("name the enrollment listener (--enrollment HOST:PORT)")
-        before = self.certificate.current()
-        with only_enrollment(self._pending_file.parent):
-            keys = stored_keys(self._pending_file) or before.tpm_keys
-            if keys is None or self.certificate.current() != before:
-                return True  # A command was faster.
+            raise JoinUnavailable(
+                "no enrollment listener is configured; set --enrollment HOST:PORT"
+            )
+        old_credentials = self.certificate.current()
+        with lock_enrollment(self._pending_file.parent):
+            keys = read_pending_keys(self._pending_file) or old_credentials.tpm_keys
+            if keys is None or self.certificate.current() != old_credentials:
+                return True  # A CLI command has already completed the enrollment.
             outcome = await TpmEnrollment(
                 tpm=keys.tpm,
                 settings=self.settings,
                 paths=self.certificate.files,
                 addresses=self.enrollment,
-                trust=before,
+                trust=old_credentials,
                 sign_as_agent=self.sign_as_agent,
                 run=self.run_id,
             ).ask()

@@ -1,6 +1,6 @@
-"""The link of an agent or a relay to its controller: payloads keep to its limits, and it is measured.
+"""An agent's or relay's uplink: applies bandwidth limits to payload downloads and measures link quality.
 
-Only what the link carries anyway is measured, so this causes no traffic.
+Measurements are passive and generate no extra traffic.
 """
 
 from __future__ import annotations
@@ -25,51 +25,51 @@ from souverix.tunnels.attaching import Attacher, Work
 from souverix.v1 import node_pb2, payload_pb2
 
 MIN_SAMPLE_BYTES = 1024 * 1024
-"""Size of a transfer from which on it tells the throughput. Shorter ones end before TCP has found its rate."""
+"""Minimum transfer size for a throughput sample. Smaller transfers finish during TCP slow start."""
 
 MIN_SAMPLE_SEGMENTS = 100
-"""Number of segments from which on they tell the loss, to a percent."""
+"""Minimum number of segments for a packet loss sample with 1% resolution."""
 
 TCP_INFO_BYTES = 160
-"""The part of Linux's `struct tcp_info` that is read."""
+"""Number of bytes to read from Linux's `struct tcp_info`."""
 
 
-class Segments(NamedTuple):
-    """How many segments with data were sent over a connection, and how many of them repeated a lost one."""
+class SegmentCounts(NamedTuple):
+    """A connection's counts of sent and retransmitted TCP data segments."""
 
     sent: int = 0
     retransmitted: int = 0
 
 
-Connections = Mapping[Any, Segments]
+Connections = Mapping[Any, SegmentCounts]
 
 
-class Loss:
-    """Adds up the segments of all connections, and returns the loss whenever there are enough of them."""
+class LossEstimator:
+    """Estimates packet loss from the retransmissions on all connections, once enough segments have been sent."""
 
     def __init__(self) -> None:
         self.percent: float | None = None
         self._previous: Connections = {}
-        self._total = Segments()
+        self._total = SegmentCounts()
 
     def update(self, connections: Connections) -> None:
-        """Takes the present counts of the open connections."""
-        for name, now in connections.items():
-            before = self._previous.get(name, Segments())
-            if now.sent < before.sent:
-                before = Segments()  # Another connection with the same ports.
-            self._total = Segments(
-                self._total.sent + now.sent - before.sent,
-                self._total.retransmitted + now.retransmitted - before.retransmitted,
+        """Updates the estimate from the open connections' current counters."""
+        for name, current in connections.items():
+            previous = self._previous.get(name, SegmentCounts())
+            if current.sent < previous.sent:
+                previous = SegmentCounts()  # A new connection has reused the same ports.
+            self._total = SegmentCounts(
+                self._total.sent + current.sent - previous.sent,
+                self._total.retransmitted + current.retransmitted - previous.retransmitted,
             )
         self._previous = connections
         if self._total.sent >= MIN_SAMPLE_SEGMENTS:
             self.percent = round(100 * self._total.retransmitted / self._total.sent, 1)
-            self._total = Segments()
+            self._total = SegmentCounts()
 
 
 class Uplink:
-    """The link of this process to the controllers in its settings, or to `controllers`, which may change."""
+    """The uplink to the configured controllers, or to `controllers`, a list that the caller may update in place."""
 
     def __init__(
         self,
@@ -81,9 +81,10 @@ class Uplink:
         self._controllers = controllers or settings.controllers
         self._preferred = ""
         self._tls = tls
-        self._loss = Loss()
+        self._loss = LossEstimator()
         self._kbps = 0
-        #: They fetch payloads and name deltas (`Source` and `FindDelta` of `souverix.payloads.download`).
+        #: Payload download and delta lookup within the uplink limits (`Source` and `FindDelta` in
+        #: `souverix.payloads.download`).
         self.fetch, self.find_delta, carry = limited(
             self._fetch, self._find_delta, settings.uplink, state_dir
         )
@@ -95,15 +96,15 @@ class Uplink:
         await self._attacher.attach(list(addresses), node, id, work)
 
     def prefer(self, address: str) -> None:
-        """Fetches payloads from this address first, because the controller has answered there.
+        """Prefers `address` for payload downloads, because the controller has authenticated there.
 
-        Whoever answers at another address could otherwise send wrong bytes again and again.
+        Otherwise a malicious server at another address could block downloads by repeatedly sending corrupt data.
         """
         self._preferred = address
 
     def describe(self, state: node_pb2.ActualState) -> None:
-        """Adds the quality of the link to a report."""
-        self._loss.update(connections_to(self._controllers))
+        """Adds the link quality measurements to a report."""
+        self._loss.update(read_tcp_counters(self._controllers))
         state.ClearField("link_quality")
         if self._loss.percent is not None:
             state.link_quality.loss_pct = self._loss.percent
@@ -117,36 +118,38 @@ class Uplink:
         return sorted(self._controllers, key=lambda address: address != self._preferred)
 
     async def _fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
-        """Yields a payload, and notes the throughput unless this process limits it itself."""
-        begin_s, size_bytes = 0.0, 0
-        pieces = download(self._addresses(), self._tls, digest, offset, limits)
-        async with aclosing(pieces):
-            async for piece in pieces:
-                begin_s = begin_s or time.monotonic()  # The first piece has no data.
-                size_bytes += len(piece.data)
-                yield piece
+        """Yields a payload's chunks, and measures the throughput unless the download is rate-limited."""
+        start_s, size_bytes = 0.0, 0
+        chunks = download(self._addresses(), self._tls, digest, offset, limits)
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                start_s = start_s or time.monotonic()  # The first chunk has no data.
+                size_bytes += len(chunk.data)
+                yield chunk
         if size_bytes >= MIN_SAMPLE_BYTES and not limits.max_kib_per_s:
-            took_s = max(time.monotonic() - begin_s, 0.001)  # A coarse clock may not have ticked.
-            self._kbps = max(1, round(size_bytes * 8 / 1000 / took_s))
+            elapsed_s = max(
+                time.monotonic() - start_s, 0.001
+            )  # A coarse clock may not have ticked.
+            self._kbps = max(1, round(size_bytes * 8 / 1000 / elapsed_s))
 
 
-def connections_to(addresses: Sequence[str]) -> Connections:
-    """Returns what Linux has counted for the TCP connections of this process to the ports of some addresses.
+def read_tcp_counters(addresses: Sequence[str]) -> Connections:
+    """Returns the kernel's TCP counters for this process's connections to the ports in `addresses`.
 
-    gRPC does not tell its connections, so all open files are looked through.
+    gRPC does not expose its sockets, so this scans all open file descriptors.
     """
     ports = {int(address.rpartition(":")[2]) for address in addresses}
-    found: dict[Any, Segments] = {}
+    counters: dict[Any, SegmentCounts] = {}
     with suppress(OSError):
         for name in os.listdir("/proc/self/fd"):
-            with suppress(OSError):  # It is no connection, or was closed meanwhile.
+            with suppress(OSError):  # Not a TCP connection, or already closed.
                 if not stat.S_ISSOCK(os.stat(int(name)).st_mode):
-                    continue  # `fromfd` would not close its copy.
-                # The family only has to fit IPv4, too.
+                    continue  # `fromfd` would leak its duplicate descriptor.
+                # AF_INET6 also works for IPv4 sockets, because its address buffer is large enough.
                 with socket.fromfd(int(name), socket.AF_INET6, 0) as file:
                     info = file.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
                     peer = file.getpeername()
                     if peer[1] in ports and len(info) == TCP_INFO_BYTES:
                         retransmitted, sent = struct.unpack_from("=100xI52xI", info)
-                        found[file.getsockname(), peer] = Segments(sent, retransmitted)
-    return found
+                        counters[file.getsockname(), peer] = SegmentCounts(sent, retransmitted)
+    return counters

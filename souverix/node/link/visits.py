@@ -1,7 +1,7 @@
-"""Ends the visits of an agent that connects at intervals (decision 116).
+"""Scheduled connections: disconnects an agent that connects only at intervals once its work is done.
 
-A visit is an ordinary link. It lasts until neither side has anything left to do. A visit that fails is tried again with
-the ordinary back-off. Only durations are used, so the node's wall clock does not matter.
+A scheduled connection is a normal link that stays open until neither side has work left. If it fails, it is retried
+with the normal backoff. The schedule uses only durations, so it does not depend on the node's wall clock.
 """
 
 from __future__ import annotations
@@ -12,38 +12,39 @@ from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import wait_for_any
-from souverix.node.link.connection import Connection
+from souverix.node.link.connection import LinkConnection
 from souverix.node.link.dialling import Chance
 from souverix.node.link.link_states import ESTABLISHED, LinkState
 from souverix.tasks import first_done
 
 POLL_S = 0.25
-"""Pause between two checks whether a visit can end."""
+"""Interval for checking whether a scheduled connection can be closed."""
 
 JITTER = 0.1
-"""Largest share by which a pause is shorter than the interval. It spreads nodes that were started together."""
+"""Maximum fraction by which the interval is randomly shortened, to spread out nodes that started together."""
 
 
 Renew = Callable[[float], Awaitable[float]]
-"""Prepares the certificate for a pause, in seconds. Returns the pause, or a shorter one that the certificate outlasts.
+"""Prepares the certificate for an offline period in seconds. Returns that period, shortened if renewal is due
+earlier.
 """
 
 
 async def keep_pause(pause_s: float) -> float:
-    """The `Renew` of an agent without a certificate."""
+    """Implements `Renew` for an agent without a certificate by returning the pause unchanged."""
     return pause_s
 
 
 @dataclass(eq=False)
-class Visits:
-    """The visits of one agent. With an `interval_s` of 0, it stays connected.
+class ConnectionSchedule:
+    """Manages an agent's scheduled connections. If `interval_s` is 0, the agent stays connected.
 
-    `is_working` tells whether something runs whose outcome the controller should learn in this visit. `has_unconfirmed`
-    tells whether reports or results are not acknowledged yet. `report` reports the node's state if it has changed.
+    `is_working` returns whether work is in progress that should be reported before disconnecting. `has_unconfirmed`
+    returns whether any reports or results are unacknowledged. `report` reports the node's state if it has changed.
     """
 
     interval_s: float
-    connection: Connection
+    connection: LinkConnection
     chance: Chance
     is_working: Callable[[], bool]
     has_unconfirmed: Callable[[], bool]
@@ -51,35 +52,35 @@ class Visits:
 
     def __post_init__(self) -> None:
         self._link = self.connection.link
-        #: Set from the welcome until the visit is complete, also while a broken link is dialled again.
+        #: Set from the welcome until the scheduled connection completes, including while a failed link reconnects.
         self._visiting = asyncio.Event()
         self._has_asked = False
         self._pause_s = self.interval_s
 
     def welcomed(self) -> None:
-        """Begins a visit, or continues it over a new link."""
+        """Starts a scheduled connection, or resumes it on a new link."""
         self._has_asked = False
         self._visiting.set()
 
     def answered(self, answer: nodelink_pb2.LeaveAnswer) -> None:
-        """Leaves if the controller agrees, and the frames before its answer have brought no work."""
+        """Disconnects if the controller granted the leave request and no new work has arrived since."""
         has_asked, self._has_asked = self._has_asked, False
         if has_asked and answer.granted and self._is_idle():
             self._visiting.clear()
             self.connection.end_visit(self._pause_s)
 
     async def wait_for_visit(self) -> None:
-        """Returns when the network may be used: at once, unless the agent is between two visits."""
+        """Waits until the network may be used. Blocks only between scheduled connections."""
         if self.interval_s:
             await self._visiting.wait()
 
     async def run(self, stop: asyncio.Event, renew: Renew) -> None:
-        """Ends each visit when it is complete, until `stop` is set."""
+        """Closes each scheduled connection when its work is done, until `stop` is set."""
         while self.interval_s:
             await wait_for_any(stop, self._visiting, timeout_s=None)
             if stop.is_set():
                 return
-            await first_done(self._plan_pause(renew), stop.wait())  # A renewal can wait for a TPM.
+            await first_done(self._plan_pause(renew), stop.wait())  # Renewal can block on a TPM.
             await self._complete(stop)
 
     async def _plan_pause(self, renew: Renew) -> None:

@@ -1,1 +1,1 @@
-"""The relay: carries the streams of a site's nodes, and stores their reports while the controller is away."""
+"""The relay, which multiplexes a site's node streams and buffers reports while the controller is unreachable."""

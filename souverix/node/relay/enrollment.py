@@ -1,7 +1,7 @@
-"""Carries connections of machines without a valid certificate to the controller's enrollment listener.
+"""A TCP proxy to the controller's enrollment listener, for machines without a valid certificate.
 
-The relay copies bytes. TLS runs from the machine to the controller, so the relay sees no token, cannot answer in the
-controller's place, and needs no valid certificate itself. Callers are not authenticated, so all limits are fixed.
+TLS runs end to end between the machine and the controller, so the relay never sees a token, cannot impersonate the
+controller, and needs no valid certificate itself. Clients are unauthenticated, so all resources have fixed limits.
 """
 
 from __future__ import annotations
@@ -28,36 +28,36 @@ from souverix.settings.addresses import NOT_BOUND
 from souverix.tasks import first_done, spawn
 from souverix.trust.channels import ClientTls
 
-MAX_CARRIED = 8
-"""Most connections that are carried at once. A few kilobytes each leave a thin uplink to the nodes that are linked."""
+MAX_PROXIED = 8
+"""Maximum number of concurrently proxied connections. It is low so that enrollment cannot saturate a slow uplink."""
 
-MAX_CARRIED_OF_HOST = 2
-"""The same for one machine, so that it cannot take all places."""
+MAX_PROXIED_PER_HOST = 2
+"""Maximum number of proxied connections per client host, so that one host cannot occupy all slots."""
 
 MAX_OPEN = 1024
-"""Most connections that are open, carried or not. One more closes the oldest that is not carried."""
+"""Maximum number of open connections. At the limit, a new connection evicts the oldest waiting connection."""
 
 MAX_BYTES = 128 * 1024
-"""Most bytes in each direction of a connection: several times a handshake and the largest request."""
+"""Maximum bytes per connection and direction: several times the size of a handshake plus the largest request."""
 
 MAX_HELLO_BYTES = 17 * 1024
-"""Most bytes that are kept for a caller that waits. Until it gets an answer, it has only one record of TLS to send."""
+"""Maximum bytes buffered for a waiting client, which sends only one TLS record before it gets a response."""
 
 MAX_AGE_S = 3 * CONNECT_TIMEOUT_S
-"""Longest life of a connection: its wait for a place, the handshake, and two calls."""
+"""Maximum connection lifetime, which covers waiting for a slot, the handshake and two RPCs."""
 
 LEADER_TTL_S = 60.0
-"""How long the relay relies on which replica is the leader. It cannot read a standby's refusals."""
+"""How long the leader's route is cached. The relay cannot see a standby's rejections, because they are encrypted."""
 
 RETRY_S = 2.0
-"""How long callers are turned away after no leader was found."""
+"""How long to reject clients after failing to find a leader."""
 
 
-class Places:
-    """Gives the next free place to the newest caller.
+class ProxySlots:
+    """Allocates proxy slots to the newest waiting client first (LIFO).
 
-    After an outage, a whole site asks at once. In the order of arrival, each caller would have waited so long that it
-    gives up during its turn.
+    After an outage, a whole site connects at once. In FIFO order, each client would have waited so long that it would
+    time out while being served.
     """
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class Places:
 
     @contextlib.asynccontextmanager
     async def request(self, host: str) -> AsyncIterator[asyncio.Event]:
-        """Yields an event that is set when the caller has a place. The end of the block gives it up."""
+        """Yields an event that is set when the client gets a slot. The slot is released when the block exits."""
         granted = asyncio.Event()
         self._waiting[granted] = host
         self._grant()
@@ -79,23 +79,23 @@ class Places:
 
     def _grant(self) -> None:
         for granted, host in reversed(list(self._waiting.items())):
-            if self._held.total() == MAX_CARRIED:
+            if self._held.total() == MAX_PROXIED:
                 return
-            if self._held[host] < MAX_CARRIED_OF_HOST:
+            if self._held[host] < MAX_PROXIED_PER_HOST:
                 self._held[host] += 1
                 del self._waiting[granted]
                 granted.set()
 
 
 class EnrollmentTunnel:
-    """Carries connections to the leader among `listeners`. `tls` returns the settings to dial the controller."""
+    """Proxies connections to the leader among `listeners`. `tls` returns the controller TLS configuration."""
 
     def __init__(self, relay: str, listeners: Sequence[str], tls: Callable[[], ClientTls]) -> None:
         self._listeners = listeners
         self._tls = tls
         self._log = EventLog(relay)
-        self._places = Places()
-        #: The open connections, the oldest first, and whether they are carried.
+        self._places = ProxySlots()
+        #: Maps each open connection, oldest first, to whether it is being proxied.
         self._open: dict[asyncio.Task[None], bool] = {}
         self._leader: Route | None = None
         self._leader_until_s = -math.inf
@@ -103,7 +103,7 @@ class EnrollmentTunnel:
 
     @contextlib.asynccontextmanager
     async def listening(self, address: str) -> AsyncIterator[None]:
-        """Accepts connections within the block. Raises AddressUnavailable."""
+        """Accepts connections for the duration of the block. Raises AddressUnavailable."""
         try:
             server = await asyncio.start_server(self._accept, *split_host_port(address))
         except OSError as error:
@@ -118,7 +118,7 @@ class EnrollmentTunnel:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._open) >= MAX_OPEN:
-            oldest = next(task for task, is_carried in self._open.items() if not is_carried)
+            oldest = next(task for task, is_proxied in self._open.items() if not is_proxied)
             del self._open[oldest]
             oldest.cancel()
         host = (writer.get_extra_info("peername") or ("",))[0]
@@ -130,7 +130,7 @@ class EnrollmentTunnel:
     async def _serve(
         self, host: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        with contextlib.suppress(OSError):  # Also the time limit.
+        with contextlib.suppress(OSError):  # Includes TimeoutError.
             async with asyncio.timeout(MAX_AGE_S):
                 hello = bytearray(await reader.read(MAX_HELLO_BYTES))
                 if not hello:
@@ -142,40 +142,42 @@ class EnrollmentTunnel:
     async def _carry(
         self, hello: bytearray, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Raises `OSError`."""
+        """Copies bytes between the client and the leader until either side closes. Raises `OSError`."""
         if task := asyncio.current_task():
             self._open[task] = True
         route = await self._find_leader()
         if route is None:
             return
         try:
-            far_reader, far_writer = await asyncio.open_connection(sock=await open_socket(route))
+            upstream_reader, upstream_writer = await asyncio.open_connection(
+                sock=await open_socket(route)
+            )
         except OSError as error:
             self._leader_until_s = -math.inf
             self._log.warning("enrollment_not_carried", cause=f"{route}: {error}")
             return
         try:
-            far_writer.write(hello)
-            await first_done(_copy(reader, far_writer), _copy(far_reader, writer))
+            upstream_writer.write(hello)
+            await first_done(_copy(reader, upstream_writer), _copy(upstream_reader, writer))
         finally:
-            far_writer.close()
+            upstream_writer.close()
 
     async def _find_leader(self) -> Route | None:
-        """Returns the route to the leader's listener, or None if none answers."""
+        """Returns the route to the leader's enrollment listener, or None if no leader responds."""
 
         async def probe(connection: Connection) -> Route:
-            # Only the leader gives out a nonce, and it keeps nothing of it.
+            # BeginRecovery makes a good probe, because only the leader serves it and it stores no state.
             stub = join_pb2_grpc.JoinServiceStub(connection.channel)
             await stub.BeginRecovery(join_pb2.BeginRecoveryRequest(), timeout=CALL_TIMEOUT_S)
             return connection.route
 
         async with self._search:
             if time.monotonic() > self._leader_until_s:
-                own = self._tls()
+                tls = self._tls()
                 try:
                     async with Dialer(OPTIONS) as dialer:
-                        anonymous = ClientTls(own.roots_pem, own.server_name)
-                        self._leader = await dialer.ask(self._listeners, anonymous, probe)
+                        anonymous_tls = ClientTls(tls.roots_pem, tls.server_name)
+                        self._leader = await dialer.ask(self._listeners, anonymous_tls, probe)
                 except grpc.aio.AioRpcError as error:
                     self._leader = None
                     self._log.warning("enrollment_not_carried", cause=format_rpc_error(error))
@@ -186,15 +188,15 @@ class EnrollmentTunnel:
 
 
 async def _read_until_closed(reader: asyncio.StreamReader, received: bytearray) -> bool:
-    """Returns False once a waiting caller has left, or has sent too much."""
+    """Buffers a waiting client's data. Returns False when the client disconnects or exceeds the buffer."""
     while data := await reader.read(MAX_HELLO_BYTES - len(received)):
         received += data
     return False
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    left_bytes = MAX_BYTES
-    while data := await reader.read(left_bytes):
-        left_bytes -= len(data)
+    remaining_bytes = MAX_BYTES
+    while data := await reader.read(remaining_bytes):
+        remaining_bytes -= len(data)
         writer.write(data)
         await writer.drain()

@@ -1,4 +1,4 @@
-"""Passes payloads on to the agents of a relay. It fetches each from the controller once, and keeps a copy."""
+"""The relay's payload cache, which downloads each payload from the controller once and serves it to agents."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.pacing import next_grant, paced
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
-MAX_COPIES_BYTES = 4 * 1024**3
-"""Disk space for copies: the present and the next version of a few large images."""
+MAX_CACHE_BYTES = 4 * 1024**3
+"""Cache size, enough for the current and next versions of a few large images."""
 
 
 class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
-    """Downloads and deltas for the agents of a relay. Uploads and all else are for controllers."""
+    """Serves payload downloads and delta lookups to a relay's agents. Only controllers implement the other RPCs."""
 
     def __init__(
         self,
@@ -32,47 +32,45 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         certificate: AgentCertificate | None,
     ) -> None:
         self._certificate = certificate
-        self._payloads = DeltaPayloads(
-            PayloadStore(directory, MAX_COPIES_BYTES), source, find_delta
-        )
+        self._payloads = DeltaPayloads(PayloadStore(directory, MAX_CACHE_BYTES), source, find_delta)
 
     @property
     def missing(self) -> list[payload_pb2.Payload]:
-        """The payloads that agents have asked for and that did not arrive, with the reason."""
+        """The requested payloads that could not be downloaded, with the reasons."""
         return self._payloads.missing
 
     async def stop(self) -> None:
-        """Ends all fetches. They continue when an agent asks again."""
+        """Cancels all downloads. A download resumes when an agent next requests the payload."""
         await self._payloads.stop()
 
     async def DownloadPayload(  # noqa: N802 the method's name in the contract
         self, request: payload_pb2.DownloadPayloadRequest, context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
-        """Sends a payload, which may be arriving from the controller at the same time."""
+        """Streams a payload, even while it is still being downloaded from the controller."""
         await self._check(context)
-        whole = self._payloads.read(request.digest, request.offset, request.chunk_bytes)
-        async with _status_of_errors(context), aclosing(whole) as pieces:
-            async for piece in pieces:
-                yield payload_pb2.DownloadPayloadResponse(**piece._asdict())
+        source = self._payloads.read(request.digest, request.offset, request.chunk_bytes)
+        async with _abort_on_error(context), aclosing(source) as chunks:
+            async for chunk in chunks:
+                yield payload_pb2.DownloadPayloadResponse(**chunk._asdict())
 
     async def DownloadPayloadPaced(  # noqa: N802 the method's name in the contract
         self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadPacedResponse, None]:
-        """The same, as far as the agent grants."""
+        """Streams a payload at the pace that the agent's flow control grants allow."""
         await self._check(context)
-        async with _status_of_errors(context):
+        async with _abort_on_error(context):
             first = await next_grant(grants)
-            whole = self._payloads.read(first.digest, first.offset)
-            async with aclosing(paced(whole, first, grants)) as pieces:
-                async for piece in pieces:
-                    yield payload_pb2.DownloadPayloadPacedResponse(**piece._asdict())
+            source = self._payloads.read(first.digest, first.offset)
+            async with aclosing(paced(source, first, grants)) as chunks:
+                async for chunk in chunks:
+                    yield payload_pb2.DownloadPayloadPacedResponse(**chunk._asdict())
 
     async def FindDelta(  # noqa: N802 the method's name in the contract
         self, request: payload_pb2.FindDeltaRequest, context: Any
     ) -> payload_pb2.FindDeltaResponse:
-        """Names a delta that the relay has, or that the controller names. A relay makes none."""
+        """Finds a delta in the cache or at the controller. Relays do not generate deltas."""
         await self._check(context)
-        async with _status_of_errors(context):
+        async with _abort_on_error(context):
             delta = await self._payloads.find(request.digest, request.base_digests)
         return payload_pb2.FindDeltaResponse(delta=delta)
 
@@ -83,10 +81,10 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
 
 
 @asynccontextmanager
-async def _status_of_errors(context: Any) -> AsyncIterator[None]:
+async def _abort_on_error(context: Any) -> AsyncIterator[None]:
     try:
         yield
     except PayloadError as error:
         await context.abort(error.code, str(error))
     except OSError as error:
-        await context.abort(PayloadUnavailable.code, f"the relay's disk does not work: {error}")
+        await context.abort(PayloadUnavailable.code, f"disk error on the relay: {error}")

@@ -1,6 +1,6 @@
-"""A relay as a process: settings, listener, and the parts of the relay.
+"""Runs a relay as a process.
 
-Its own host is a node, too. The agent of this node dials the relay's own listener.
+The relay's host is also a node, whose agent connects to the relay's own listener.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.node.clock import Clock, timestamp
 from souverix.node.errors import AddressUnavailable
 from souverix.node.link.addresses import AddressBook
-from souverix.node.link.certificates import AgentCertificate, certificate_of
+from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link import MAX_MESSAGE_BYTES
 from souverix.node.link.renewing import Renewer
-from souverix.node.link.status_socket import telling_status
+from souverix.node.link.status_socket import serve_status
 from souverix.node.link.uplink import Uplink
 from souverix.node.logs import EventLog
-from souverix.node.process import CHANCE, Stop, host_agent, run_on
+from souverix.node.process import CHANCE, StopEvent, create_host_agent, run_with_state_dir
 from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer
@@ -53,21 +53,21 @@ from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, payload_pb2_grpc, tunnel_pb2_grpc
 
 STOP_GRACE_S = 1.0
-"""How long agents' streams may take to end when the relay stops."""
+"""Grace period for agent streams when the relay shuts down."""
 
 MAX_AGENTS = 20_000
-"""Most agents that a controller lets one relay carry."""
+"""Maximum number of agents that a controller accepts through one relay."""
 
 MAX_STREAMS_PER_CONNECTION = 20_000
-"""Most streams on one connection. Many nodes may share one, as simulated nodes do."""
+"""Maximum number of streams per connection. Simulated nodes share a connection."""
 
 
 async def run_relay(settings: Settings) -> None:
-    """Run a relay until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
+    """Runs a relay until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
 
-    async def run(state: StateDir, stop: Stop) -> None:
+    async def run(state: StateDir, stop: StopEvent) -> None:
         state.claim(settings.node)
-        file, content, telemetry = state.path / "relay.db", "the reports that it keeps", OFF
+        file, content, telemetry = state.path / "relay.db", "the buffered reports", OFF
         database = await open_when_writable(lambda: open_database(file, SCHEMA, content), stop)
         if database is None:
             return
@@ -76,26 +76,26 @@ async def run_relay(settings: Settings) -> None:
             telemetry = start_telemetry(
                 settings.telemetry, settings.node, state.path, RELAY_SERVICE_NAME
             )
-            await _run_parts(settings, state, store, telemetry, stop)
+            await _run_services(settings, state, store, telemetry, stop)
         finally:
             database.close()
             await asyncio.to_thread(telemetry.stop)
 
-    await run_on(Path(settings.state_dir), run)
+    await run_with_state_dir(Path(settings.state_dir), run)
 
 
-async def _run_parts(
+async def _run_services(
     settings: Settings,
     state: StateDir,
     store: RelayStore,
     telemetry: Telemetry,
-    stop: Stop,
+    stop: StopEvent,
 ) -> None:
-    node, book, certificate = settings.node, AddressBook(settings), None
-    controllers = book.controllers
+    node, address_book, certificate = settings.node, AddressBook(settings), None
+    controllers = address_book.controllers
     plan = DialPlan(controllers, CHANCE)
     if settings.tls is not None:
-        certificate = certificate_of(settings.tls, node, (Kind.RELAY,))
+        certificate = load_agent_certificate(settings.tls, node, (Kind.RELAY,))
     relay = RelayServer(node, plan, store, Clock(), certificate)
     uplink = Uplink(
         settings,
@@ -105,13 +105,13 @@ async def _run_parts(
     )
     payloads = RelayPayloads(state.path / "payloads", uplink.fetch, uplink.find_delta, certificate)
 
-    def carried() -> int:
+    def count_nodes() -> int:
         return len(relay.upstream.session or ())
 
     def describe(state: node_pb2.ActualState) -> None:
-        """Adds the relay's own state to the reports of its node, whose link is that of the relay."""
+        """Adds the relay's state and uplink quality to its own node's reports."""
         uplink.describe(state)
-        state.relay.nodes = carried()
+        state.relay.nodes = count_nodes()
         state.relay.buffered_reports = store.buffered_reports
         state.relay.buffered_bytes = store.buffered_bytes
         oldest_us = store.oldest_us()
@@ -119,40 +119,38 @@ async def _run_parts(
             state.relay.oldest_buffered_time.CopyFrom(timestamp(oldest_us))
         state.relay.missing_payloads.extend(payloads.missing)
 
-    telemetry.gauge(CARRIED, lambda: [(carried(),)])
+    telemetry.gauge(CARRIED, lambda: [(count_nodes(),)])
     telemetry.gauge(BUFFERED_REPORTS, lambda: [(store.buffered_reports,)])
     telemetry.gauge(KEPT_BYTES, lambda: [(store.buffered_bytes,)])
-    own_node = replace(settings, controllers=(settings.listen,), uplink=NO_LIMITS)
-    agent = host_agent(
-        own_node,
+    agent_settings = replace(settings, controllers=(settings.listen,), uplink=NO_LIMITS)
+    agent = create_host_agent(
+        agent_settings,
         state,
         certificate,
         telemetry,
         stop.restart,
-        DialPlan(own_node.controllers, CHANCE),
-        # The relay learns what the controller tells its own node, by the way that the relay has taken.
-        lambda advertised: book.learn(advertised, plan.route),
+        DialPlan(agent_settings.controllers, CHANCE),
+        # The relay learns replica addresses from its own node's link, evaluated against the relay's upstream route.
+        lambda advertised: address_book.learn(advertised, plan.route),
         describe,
     )
     log = EventLog(node)
-    server = _listener(relay, payloads, settings.listen, certificate)
+    server = _create_server(relay, payloads, settings.listen, certificate)
     tunnels = RelayTunnels(node, uplink, certificate)
     tunnel_pb2_grpc.add_TunnelServiceServicer_to_server(tunnels, server)
     await server.start()
     log.info("relay_started", version=AGENT_VERSION, kept=store.buffered_reports)
     try:
         async with (
-            _tunnel(settings, book, certificate),
-            telling_status(
-                state.path, agent.link_status, settings.tls.key if settings.tls else None
-            ),
+            _enrollment_proxy(settings, address_book, certificate),
+            serve_status(state.path, agent.link_status, settings.tls.key if settings.tls else None),
             asyncio.TaskGroup() as tasks,
         ):
             tasks.create_task(first_done(relay.run(), stop.wait()))
             tasks.create_task(relay.upstream.run(stop))
             tasks.create_task(agent.run(stop))
             if certificate is not None:
-                to_server, enrollment = certificate.to_controller, book.enrollment
+                to_server, enrollment = certificate.to_controller, address_book.enrollment
                 sign = Identity(state.database, node).sign
                 renewer = Renewer(
                     certificate, to_server, controllers, enrollment, CHANCE, sign_as_agent=sign
@@ -165,23 +163,23 @@ async def _run_parts(
         log.info("relay_stopped", kept=store.buffered_reports)
 
 
-def _tunnel(
+def _enrollment_proxy(
     settings: Settings, book: AddressBook, certificate: AgentCertificate | None
 ) -> AbstractAsyncContextManager[None]:
-    """Carries enrollments within its block, if the settings ask for it."""
+    """Returns a context manager that runs the enrollment proxy, if it is configured."""
     if certificate is None or not settings.enrollment_listen:
         return nullcontext()
     tunnel = EnrollmentTunnel(settings.node, book.enrollment, certificate.to_controller)
     return tunnel.listening(settings.enrollment_listen)
 
 
-def _listener(
+def _create_server(
     relay: RelayServer,
     payloads: RelayPayloads,
     address: str,
     certificate: AgentCertificate | None,
 ) -> grpc.aio.Server:
-    """The server for the relay's agents. Raises AddressUnavailable if the address cannot be bound."""
+    """Creates the gRPC server for the relay's agents. Raises AddressUnavailable if the address cannot be bound."""
     allow_connections(MAX_AGENTS)
     server = grpc.aio.server(
         options=[
@@ -195,7 +193,7 @@ def _listener(
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)
     payload_pb2_grpc.add_PayloadServiceServicer_to_server(payloads, server)
     server.add_generic_rpc_handlers([who_am_i_handler(relay.upstream, certificate)])
-    # gRPC reports a failure by an exception or by port 0, depending on its version.
+    # Depending on its version, gRPC signals a bind failure by raising or by returning port 0.
     try:
         if certificate is None:
             port = server.add_insecure_port(address)

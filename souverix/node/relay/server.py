@@ -1,8 +1,11 @@
-"""The relay's server for its agents. They dial it like a controller, but obey only what the controller has sealed.
+"""The relay's server for agents, which connect to it like a controller but trust only frames sealed by the controller.
 
-While the controller can be reached, streams are forwarded to it. Otherwise the relay stores the reports of nodes that
-it knows, until the controller is back (store and forward). Then it offers a node's stored reports first, and forwards
-the node's stream after that, unless the node would wait long. It must never acknowledge anything itself.
+While the controller is reachable, the relay forwards each agent's stream. Otherwise it stores reports from known nodes
+(store and forward). After reconnecting, it delivers a node's stored batch before forwarding that node's stream, unless
+the node would have to wait too long.
+
+Invariant: the relay never acknowledges a report. An agent keeps each report until the controller acknowledges it, so
+losing the relay's store loses no data that the agent still has.
 """
 
 from __future__ import annotations
@@ -38,42 +41,44 @@ from souverix.tasks import first_done, spawn
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 UNAVAILABLE_RETRY_S = 1.0
-"""When an agent should try again that cannot be served now. The relay's own stream is usually back within seconds."""
+"""Retry delay for an agent that cannot be served right now. The upstream stream usually recovers within seconds."""
 
-OUTAGE_SHARE = 0.2
-"""Share of an outage so far for which agents are sent away, up to the relay's own longest pause between two dials."""
+OUTAGE_DELAY_FRACTION = 0.2
+"""Agent retry delay as a fraction of the outage so far, capped at the relay's own maximum backoff."""
 
 MAX_REDIALS_PER_S = 200
-"""Rate at which agents come back that were sent away during an outage. Each costs a TLS handshake."""
+"""Target reconnect rate for agents that were rejected during an outage. Each reconnect costs a TLS handshake."""
 
-REFUSED_RETRY_S = 30.0
-"""When an agent should try again whose certificate belongs to another node. A person must act first."""
+REJECTED_RETRY_S = 30.0
+"""Retry delay for an agent whose certificate was rejected, which an operator must fix first."""
 
 FLUSH_INTERVAL_S = 0.1
-"""Pause between two writes of received batches, so that the reports of many nodes share one write."""
+"""Interval for flushing received batches, so that reports from many nodes share one disk write."""
 
 MAX_UNWRITTEN_BATCHES = 1024
-"""Most batches received but not yet written, each of 128 KiB and one report. Beyond it these agents must wait."""
+"""Maximum number of unflushed batches, each at most 128 KiB plus one report. Further batches wait for a flush."""
 
 MAX_SEQUENCE = 2**62
-"""Highest report number that is stored. No agent gets near it, and the database column holds signed numbers."""
+"""Maximum report sequence number to store. No real agent reaches it, and it fits a signed 64-bit column."""
 
 MAX_CONCURRENT_DEPOSITS = 4
-"""Most stored batches offered to the controller at the same time, by the protocol."""
+"""Protocol limit on the number of stored batches offered to the controller concurrently."""
 
 DEPOSIT_WAIT_S = 3.0
-"""How long a node waits for the turn of its stored batch. Then it brings the same reports itself: on a far link, the
-batches of a site take many round trips."""
+"""How long a node waits for its stored batch to be delivered before it sends the same reports itself.
+
+On a high-latency link, delivering all of a site's batches takes many round trips.
+"""
 
 MAX_CONCURRENT_RENEWALS = 16
-"""Most renewals at the same time; each is a call to the controller. Refused agents ask again."""
+"""Maximum number of certificate renewals forwarded concurrently. Rejected agents retry."""
 
 Request = nodelink_pb2.ConnectRequest
 Response = nodelink_pb2.ConnectResponse
 
 
 class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
-    """The node link service for the agents of one relay, and its stream to the controller."""
+    """Serves NodeLinkService to a relay's agents, and owns the upstream stream to the controller."""
 
     def __init__(
         self,
@@ -91,19 +96,20 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self._welcomes: dict[str, StoredWelcome] = {}
         self._unwritten: list[StoredBatch] = []
         self._written = asyncio.Event()
-        #: Set when the controller is back, to make agents dial again whose reports are stored.
+        #: Set when the controller reconnects, so that agents in store-and-forward mode redial.
         self._controller_back = asyncio.Event()
-        #: Nodes that must wait until their stored reports were offered to the controller.
+        #: Nodes that must wait until their stored reports have been offered to the controller.
         self._blocked: dict[str, asyncio.Event] = {}
-        #: Node and source of the stored batches that wait for their turn, and of those that their nodes have overtaken.
+        #: The (node, source) keys of stored batches that are queued for delivery, and of batches whose node stopped
+        #: waiting and is sending the reports itself.
         self._queued: set[tuple[str, str]] = set()
         self._overtaken: set[tuple[str, str]] = set()
         self._forwarding: asyncio.Task[None] | None = None
-        #: When the session with the controller last began or ended, and the last turn that an agent got to dial again.
+        #: When the upstream session last opened or closed, and the latest reconnect time assigned to an agent.
         self._changed_s = self._last_turn_s = clock.monotonic_s()
 
     async def run(self) -> None:
-        """Writes received batches until cancelled."""
+        """Periodically flushes received batches until cancelled."""
         while True:
             await asyncio.sleep(FLUSH_INTERVAL_S)
             self.write()
@@ -114,25 +120,25 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         """Serves one agent's stream."""
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                first = await anext(request_iterator)
-                node = first.hello.node
+                first_frame = await anext(request_iterator)
+                node = first_frame.hello.node
                 problem = self._certificate and self._certificate.check_agent(context, node)
                 if problem:
                     self._log.warning("agent_refused", of=node, cause=problem)
-                    refused = nodelink_pb2.LINK_END_IDENTITY
-                    yield _goodbye(problem, REFUSED_RETRY_S, refused)
+                    reason = nodelink_pb2.LINK_END_IDENTITY
+                    yield _goodbye(problem, REJECTED_RETRY_S, reason)
                     return
-                await self._wait_for_deposit(node, first.hello.source)
+                await self._wait_for_deposit(node, first_frame.hello.source)
         except (TimeoutError, StopAsyncIteration):
-            yield _goodbye("no handshake in time")
+            yield _goodbye("the handshake timed out")
             return
-        if not first.HasField("hello"):
+        if not first_frame.HasField("hello"):
             yield _goodbye("the first frame must be a handshake")
             return
         session = self.upstream.session
-        frames = self._store_reports(first.hello, request_iterator, context)
+        frames = self._store_reports(first_frame.hello, request_iterator, context)
         if session is not None:
-            frames = self._proxy(session, first, request_iterator)
+            frames = self._proxy(session, first_frame, request_iterator)
         async for frame in frames:
             yield frame
 
@@ -144,8 +150,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         stream = AgentStream()
         try:
             index = session.open(stream, hello)
-        except RelaySessionFull as full:
-            yield _goodbye(str(full))
+        except RelaySessionFull as error:
+            yield _goodbye(str(error))
             return
         reader = spawn(
             self._forward(session, index, stream, requests), on_failure=lambda _: stream.ended()
@@ -180,43 +186,48 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if session.carries(index, stream):
             session.close(index)
 
-    # Store and forward, while the controller is away.
+    # Store and forward, while the controller is unreachable.
 
     async def _store_reports(
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
-        """Stores the reports of an agent. It gets no answer, and leaves the stream at its silence limit."""
-        back = self._controller_back
+        """Stores an agent's reports. No acknowledgement is sent, so the agent disconnects at its idle timeout."""
+        reconnected = self._controller_back
         if not self._stores_for(hello):
             yield _goodbye(
-                "the relay has no link to its controller, and cannot store reports of this node",
+                "the relay is not connected to its controller and cannot store reports for this node",
                 self._next_pause_s(),
             )
             return
         self._log.info("store_and_forward_started", of=hello.node, backlog=hello.backlog_reports)
         yield Response(custody_offer={})
         key_hash = caller_key_hash(context) if self._certificate else b""
-        await first_done(self._receive_batches(hello, requests, key_hash), back.wait())
-        away = "the relay stores no more reports of this node"
-        yield _goodbye("the controller is back" if back.is_set() else away, retry_after_s=0)
+        await first_done(self._receive_batches(hello, requests, key_hash), reconnected.wait())
+        full_message = "the relay cannot store more reports for this node"
+        yield _goodbye(
+            "the relay has reconnected to its controller" if reconnected.is_set() else full_message,
+            retry_after_s=0,
+        )
 
     def _next_pause_s(self) -> float:
-        """Returns the pause for one more agent. It grows with the outage, and with the number of agents that wait."""
+        """Returns the next agent's retry delay, which grows with the outage duration and the number of waiting
+        agents.
+        """
         now_s = self._clock.monotonic_s()
         turn_s = max(self._last_turn_s, now_s) + 1 / MAX_REDIALS_PER_S
         self._last_turn_s = min(turn_s, now_s + MAX_SPREAD_S)
-        for_outage_s = min(OUTAGE_SHARE * (now_s - self._changed_s), MAX_PAUSE_S)
-        return max(UNAVAILABLE_RETRY_S, for_outage_s, self._last_turn_s - now_s)
+        outage_delay_s = min(OUTAGE_DELAY_FRACTION * (now_s - self._changed_s), MAX_PAUSE_S)
+        return max(UNAVAILABLE_RETRY_S, outage_delay_s, self._last_turn_s - now_s)
 
     def _stores_for(self, hello: nodelink_pb2.AgentHello) -> bool:
-        """Whether the agent has reports, and has met no other leader since the last welcome that came through here."""
+        """Returns whether the agent has reports to store and has seen no new leader since its last relayed welcome."""
         try:
-            known = self._welcomes.get(hello.node) or self._store.welcome_of(hello.node)
+            welcome = self._welcomes.get(hello.node) or self._store.welcome_of(hello.node)
         except StateUnavailable:
             return False
-        if known is None or self._store.is_full or not 0 < hello.oldest_report < MAX_SEQUENCE:
+        if welcome is None or self._store.is_full or not 0 < hello.oldest_report < MAX_SEQUENCE:
             return False
-        return known.source == hello.source and known.frame.fence == hello.highest_fence
+        return welcome.source == hello.source and welcome.frame.fence == hello.highest_fence
 
     async def _receive_batches(
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], key_hash: bytes
@@ -224,8 +235,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         async for request in requests:
             batch = request.replay_chunk
             batch.tls_key_hash = key_hash
-            is_asked_for = batch.first_sequence == hello.oldest_report and batch.signature
-            if not is_asked_for or len(batch.reports) > MAX_CUSTODY_REPORTS:
+            is_expected = batch.first_sequence == hello.oldest_report and batch.signature
+            if not is_expected or len(batch.reports) > MAX_CUSTODY_REPORTS:
                 continue
             if self._store.is_full:
                 return
@@ -237,7 +248,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             )
 
     def write(self) -> None:
-        """Writes received batches and welcomes. If the disk refuses, they are dropped: the agents have the reports."""
+        """Writes received batches and welcomes to disk. On failure they are dropped; the agents still have the
+        reports.
+        """
         batches, self._unwritten = self._unwritten, []
         welcomes, self._welcomes = self._welcomes, {}
         self._written.set()
@@ -249,10 +262,10 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         except StateUnavailable as error:
             self._log.error("batch_write_failed", batches=len(batches), cause=error)
 
-    # When the controller is back.
+    # Delivery of stored batches after reconnecting.
 
     def _changed(self) -> None:
-        """Called when the session with the controller began or ended."""
+        """Handles the opening or closing of the upstream session."""
         self._changed_s = self._clock.monotonic_s()
         if self._forwarding is not None:
             self._forwarding.cancel()
@@ -264,18 +277,18 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self.write()
         try:
             self._store.expire(self._clock.wall_us())
-            waiting = self._store.stored_batches()
+            batch_keys = self._store.stored_batches()
         except StateUnavailable as error:
             self._log.error("stored_batch_unreadable", cause=error)
             return
-        self._blocked = {node: asyncio.Event() for node, _ in waiting}
-        self._queued, self._overtaken = set(waiting), set()
-        self._forwarding = spawn(self._forward_stored_batches(waiting), on_failure=None)
+        self._blocked = {node: asyncio.Event() for node, _ in batch_keys}
+        self._queued, self._overtaken = set(batch_keys), set()
+        self._forwarding = spawn(self._forward_stored_batches(batch_keys), on_failure=None)
         self._controller_back.set()
         self._controller_back = asyncio.Event()
 
     async def _wait_for_deposit(self, node: str, source: str) -> None:
-        """Returns when a node's stored batch was offered to the controller, or will not be."""
+        """Waits until a node's stored batch has been offered to the controller, or skipped."""
         while (offered := self._blocked.get(node)) is not None:
             await wait_for_any(offered, timeout_s=DEPOSIT_WAIT_S)
             if node in self._blocked and (node, source) in self._queued:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.node.clock import to_seconds
-from souverix.node.link.link import MAX_HEARTBEAT_SHARE
+from souverix.node.link.link import MAX_HEARTBEAT_FRACTION
 from souverix.transport.fair_queue import FairQueue
 from souverix.transport.flow import Flow, new_reassembler
 from souverix.transport.fragments import FragmentError
@@ -155,7 +155,7 @@ class RelaySession:
         self.max_nodes = welcome.max_nodes
         self.silence_limit_s = to_seconds(welcome.silence_limit)
         self.heartbeat_s = min(
-            to_seconds(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_SHARE
+            to_seconds(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_FRACTION
         )
         self.heard_s = now_s
         self._streams: dict[int, AgentStream | None] = {}

@@ -25,8 +25,8 @@ from souverix.node.clock import wait_for_any
 from souverix.node.errors import AgentError, StateDirUnusable
 from souverix.node.host.erasing import erase
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.joining import confirm_wipe, wipe_order
-from souverix.node.link.signing import with_key
+from souverix.node.link.joining import confirm_wipe, fetch_wipe_order
+from souverix.node.link.signing import run_with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
@@ -95,7 +95,7 @@ async def watch_for_order(
         await wait_for_any(stop, refused, timeout_s=None)
         refused.clear()
         try:
-            order, domain = await wipe_order(enrollment, certificate.current())
+            order, domain = await fetch_wipe_order(enrollment, certificate.current())
             _write(
                 Path(settings.state_dir),
                 await _build_order(order, domain, settings, enrollment, certificate),
@@ -126,7 +126,7 @@ async def _build_order(
     )
     message = wiped_message(order, data_wiped=data_wiped)
     try:
-        confirmation.signature = await with_key(
+        confirmation.signature = await run_with_key(
             credentials, lambda: sign_with_tls_key(credentials.key, message)
         )
     except TpmError as error:  # The wipe matters more than its confirmation.

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from souverix.node.link.uplink import Segments, connections_to
+from souverix.node.link.uplink import SegmentCounts, read_tcp_counters
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,9 @@ def test_connections_to_a_controller_are_found_and_no_others(
             link.sendall(b"heartbeat")
             accepted.recv(100)
         files = os.listdir("/proc/self/fd")
-        [(names, counted)] = connections_to([f"controller:{controller.getsockname()[1]}"]).items()
+        [(names, counted)] = read_tcp_counters(
+            [f"controller:{controller.getsockname()[1]}"]
+        ).items()
         assert os.listdir("/proc/self/fd") == files
         assert names == (link.getsockname(), link.getpeername())
-        assert counted == Segments(5, 0)
+        assert counted == SegmentCounts(5, 0)

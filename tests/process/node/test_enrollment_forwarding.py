@@ -18,7 +18,7 @@ from tools.lab.waiting import until
 async def test_a_caller_that_waits_may_send_no_more_than_a_hello_of_tls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(enrollment, "MAX_CARRIED", 0)
+    monkeypatch.setattr(enrollment, "MAX_PROXIED", 0)
     port = free_port()
     tunnel = EnrollmentTunnel("relay-1", [], lambda: pytest.fail("nobody is carried"))
     async with tunnel.listening(f"127.0.0.1:{port}"):

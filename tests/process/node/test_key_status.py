@@ -10,7 +10,7 @@ from souverix.diagnosis.findings import CheckOutcome
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.key_status import diagnose_key
 from souverix.node.link.link_status import LinkStatus
-from souverix.node.link.status_socket import ask_agent, ask_key_file, telling_status
+from souverix.node.link.status_socket import query_key_file, query_link_status, serve_status
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.keys import new_tls_key, to_pem
 from tools.lab.swtpm import Swtpm
@@ -45,6 +45,6 @@ def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_pat
 
 @pytest.mark.parametrize("file", [Path("/etc/key.pem"), None])
 async def test_a_running_agent_names_its_key_file(tmp_path: Path, file: Path | None) -> None:
-    async with telling_status(tmp_path, lambda: LinkStatus(True, "linked"), file):
-        assert await asyncio.to_thread(ask_key_file, tmp_path) == file
-        assert await asyncio.to_thread(ask_agent, tmp_path) == (True, "linked")
+    async with serve_status(tmp_path, lambda: LinkStatus(True, "linked"), file):
+        assert await asyncio.to_thread(query_key_file, tmp_path) == file
+        assert await asyncio.to_thread(query_link_status, tmp_path) == (True, "linked")

@@ -13,11 +13,11 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.dial import routes
 from souverix.node.clock import Clock, duration
-from souverix.node.link.connection import Call, Connection, new_dialler
+from souverix.node.link.connection import LinkCall, LinkConnection, new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import Effect, LinkClosed, Send, SendHello
 from souverix.node.link.link import Link
-from souverix.node.link.link_states import LinkState, Trigger
+from souverix.node.link.link_states import LinkState, LinkTrigger
 from souverix.node.relay.upstream import Upstream
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
@@ -67,12 +67,12 @@ class Node:
 
     def __init__(self, leader: Replica, standby: Replica) -> None:
         self.leader, self.standby = leader, standby
-        self.calls: list[Call] = []
+        self.calls: list[LinkCall] = []
         self.effects: list[Effect] = []
         self._plan = DialPlan([leader.address, standby.address], lambda: 0.99)
         self._dialler = new_dialler(None)
         link = Link(self._plan, None, 100.0)
-        self.connection = Connection(
+        self.connection = LinkConnection(
             link, self.effects.append, self._fetch, lambda f: f, lambda f: f, Clock(), self._dial
         )
 
@@ -81,7 +81,7 @@ class Node:
         return nodelink_pb2.ConnectRequest(**{kind: {}})  # type: ignore[arg-type]
 
     @asynccontextmanager
-    async def _dial(self) -> AsyncIterator[Call]:
+    async def _dial(self) -> AsyncIterator[LinkCall]:
         async with self._dialler(self._plan) as call:
             self.calls.append(call)
             yield call
@@ -115,7 +115,7 @@ async def test_a_stream_that_is_cancelled_for_a_renewal_is_replaced_at_once(node
     node.calls[0].cancel()
     await node.linked(2)
     closed = [each.trigger for each in node.effects if isinstance(each, LinkClosed)]
-    assert (closed, node.standby.hellos) == ([Trigger.STREAM_ENDED], 0)
+    assert (closed, node.standby.hellos) == ([LinkTrigger.STREAM_ENDED], 0)
 
 
 async def test_a_sealed_welcome_ends_the_attempts_that_were_overtaken(

@@ -12,7 +12,7 @@ import pytest
 from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link import certificates
-from souverix.node.link.certificates import AgentCertificate, certificate_of
+from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
 from souverix.node.logs import EventLog
 from souverix.node.settings import checked
 from souverix.trust.authority import new_root
@@ -46,7 +46,7 @@ class Shown:
 
 
 def test_the_names_that_are_demanded_follow_from_the_own_chain(files: TrustFiles) -> None:
-    certificate = certificate_of(files, "n1", [Kind.NODE])
+    certificate = load_agent_certificate(files, "n1", [Kind.NODE])
     assert certificate.agent_tls().server_name == f"_nodes.{ZONE}"
     assert certificate.to_controller().server_name == ZONE
 
@@ -54,10 +54,10 @@ def test_the_names_that_are_demanded_follow_from_the_own_chain(files: TrustFiles
 def test_another_ones_certificate_is_refused_at_the_start(files: TrustFiles) -> None:
     for name, kind in (("n2", Kind.NODE), ("n1", Kind.RELAY)):
         with pytest.raises(SettingsInvalid, match="the certificate is of"):
-            certificate_of(files, name, [kind])
+            load_agent_certificate(files, name, [kind])
     files.certificate.unlink()
     with pytest.raises(SettingsInvalid, match=r"identity\.pem"):
-        certificate_of(files, "n1", [Kind.NODE])
+        load_agent_certificate(files, "n1", [Kind.NODE])
 
 
 def test_settings_name_a_directory_or_each_file(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
     tls = ListenerTls(ReloadedCredentials(certificate_tree.controller("edge-zone-a1")))
     port = server.add_secure_port("127.0.0.1:0", tls.credentials())
     await server.start()
-    certificate = certificate_of(files, "n1", [Kind.NODE])
+    certificate = load_agent_certificate(files, "n1", [Kind.NODE])
     used = certificate.agent_tls()
     waiting = asyncio.create_task(
         certificate.renewed(used, Route(f"localhost:{port}", f"127.0.0.1:{port}"))
@@ -135,7 +135,7 @@ async def test_a_renewal_that_nobody_takes_is_not_put_to_use(
 ) -> None:
     monkeypatch.setattr(certificates, "POLL_S", 0.01)
     monkeypatch.setattr(certificates, "PROBE_TIMEOUT_S", 0.2)
-    certificate = certificate_of(files, "n1", [Kind.NODE])
+    certificate = load_agent_certificate(files, "n1", [Kind.NODE])
     used = certificate.agent_tls()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
     with pytest.raises(TimeoutError):

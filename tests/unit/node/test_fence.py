@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from souverix.agent.v1.nodelink_pb2 import Fence
-from souverix.node.link.fences import is_lower
+from souverix.node.link.fences import is_stale_fence
 
 
 def fence(epoch: int, controller: str, incarnation: int, token: int) -> Fence:
@@ -32,4 +32,4 @@ MET = fence(2, "zone-a1", 3, 50)
 def test_placement_decides_first_and_then_only_its_own_controller(
     offered: Fence, expected: bool
 ) -> None:
-    assert is_lower(offered, MET) is expected
+    assert is_stale_fence(offered, MET) is expected

@@ -16,9 +16,9 @@ from souverix.join.pending_key import KEY_FILE
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import (
     enroll_into,
-    pinned_roots,
-    recover_in,
-    wipe_order,
+    fetch_wipe_order,
+    load_pinned_roots,
+    recover_in_directory,
 )
 from souverix.trust.certificates import fingerprint, to_der
 from souverix.trust.channels import ListenerTls
@@ -35,23 +35,23 @@ def test_somebody_must_vouch_for_the_root(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     with pytest.raises(SettingsInvalid, match="--root-fingerprint"):
-        pinned_roots(tmp_path, "", None)
+        load_pinned_roots(tmp_path, "", None)
     with pytest.raises(SettingsInvalid, match="64 hexadecimal"):
-        pinned_roots(tmp_path, "abc", None)
+        load_pinned_roots(tmp_path, "abc", None)
     root = certificate_tree.root.certificate
     written = ":".join(fingerprint(root)[i : i + 2] for i in range(0, 64, 2)).upper()
-    assert pinned_roots(tmp_path, written, None).of([root]) == (root,)
+    assert load_pinned_roots(tmp_path, written, None).of([root]) == (root,)
     write_roots(tmp_path, [root])
-    assert pinned_roots(tmp_path, "", None).roots == (root,)
+    assert load_pinned_roots(tmp_path, "", None).roots == (root,)
     with pytest.raises(FilesUnusable, match="cannot be read"):
-        pinned_roots(tmp_path, "", tmp_path / "none.pem")
+        load_pinned_roots(tmp_path, "", tmp_path / "none.pem")
 
 
 async def test_the_key_is_kept_while_nobody_answers(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     write_roots(tmp_path, certificate_tree.root.certificates)
-    pinned = pinned_roots(tmp_path, "", None)
+    pinned = load_pinned_roots(tmp_path, "", None)
     kept = []
     for _ in range(2):
         with pytest.raises(JoinUnavailable, match="refused"):
@@ -62,11 +62,11 @@ async def test_the_key_is_kept_while_nobody_answers(
 
 
 async def test_what_is_no_token_is_said_before_anything_is_dialled(tmp_path: Path) -> None:
-    pinned = pinned_roots(tmp_path, "0" * 64, None)
+    pinned = load_pinned_roots(tmp_path, "0" * 64, None)
     with pytest.raises(SettingsInvalid, match=r"DOMAIN\.ID\.SECRET"):
         await enroll_into(tmp_path, ["127.0.0.1:1"], "abc", "n1", pinned, 0)
     with pytest.raises(FilesUnusable, match="cannot be read"):
-        await recover_in(tmp_path, ["127.0.0.1:1"], 0)
+        await recover_in_directory(tmp_path, ["127.0.0.1:1"], 0)
 
 
 def of_a_namesake(tree: CertificateTree, kind: Kind, name: str) -> TrustFiles:
@@ -114,7 +114,7 @@ async def test_only_the_own_controller_can_order_a_wipe(
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()
     try:
-        asking = wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
+        asking = fetch_wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
         if server == "controller":
             assert await asking == ("wipe", ZONE)
         else:

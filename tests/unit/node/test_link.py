@@ -28,12 +28,12 @@ from souverix.node.link.link import (
     CONFIRMATION_TIMEOUT_S,
     DEFAULT_SILENCE_LIMIT_S,
     HANDSHAKE_TIMEOUT_S,
-    MAX_WANTED_CHUNKS,
+    MAX_REQUESTED_CHUNKS,
     REPORT_WINDOW,
     STEADY_LINK_S,
     Link,
 )
-from souverix.node.link.link_states import TRANSITIONS, LinkState, Trigger
+from souverix.node.link.link_states import TRANSITIONS, LinkState, LinkTrigger
 from tests.unit.node.made_up import command
 from tests.unit.node.scripted_controller import fence
 
@@ -80,7 +80,7 @@ def without_heartbeat(link: Link) -> Link:
     return link
 
 
-def left(link: Link, effects: list[Any]) -> Trigger:
+def left(link: Link, effects: list[Any]) -> LinkTrigger:
     assert link.state is LinkState.DISCONNECTED
     assert isinstance(effects[-1], LinkClosed)
     return effects[-1].trigger
@@ -105,7 +105,7 @@ def test_a_lost_link_is_dialled_again_within_the_time_that_the_welcome_named() -
     named = welcome()
     named.welcome.return_spread.CopyFrom(duration(40))
     link.receive(named, 0.0)
-    link.leave(Trigger.SILENCE, "cut", 100.0)
+    link.leave(LinkTrigger.SILENCE, "cut", 100.0)
     assert round(link.deadline_s()) == 100 + 40 // 2
 
 
@@ -132,7 +132,7 @@ def test_a_lower_fence_takes_no_effect_and_ends_the_stream(begin: Any) -> None:
     link = begin()
     stale = welcome(4) if link.state is LinkState.HANDSHAKE else frame(4, command=command("c"))
     effects = link.receive(stale, 0.0)
-    assert left(link, effects) is Trigger.STALE_FENCE
+    assert left(link, effects) is LinkTrigger.STALE_FENCE
     assert len(effects) == 1
 
 
@@ -140,7 +140,7 @@ def test_another_controller_is_refused_within_one_placement() -> None:
     link = dialled()
     other = welcome()
     other.fence.controller = "zone-b1"
-    assert left(link, link.receive(other, 0.0)) is Trigger.STALE_FENCE
+    assert left(link, link.receive(other, 0.0)) is LinkTrigger.STALE_FENCE
 
 
 def test_the_answer_to_a_heartbeat_needs_no_fence() -> None:
@@ -185,26 +185,30 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
 
     link = offered()
     effects = link.tick(DEFAULT_SILENCE_LIMIT_S + 0.1)
-    assert left(link, effects) is Trigger.SILENCE
+    assert left(link, effects) is LinkTrigger.SILENCE
     assert effects == [
-        LinkClosed(link.address, Trigger.SILENCE, "the relay has no link to its controller", False)
+        LinkClosed(
+            link.address, LinkTrigger.SILENCE, "the relay has no link to its controller", False
+        )
     ]
     for again in (frame(custody_offer={}), frame(heartbeat_ack={})):
         link = offered()
-        assert left(link, link.receive(again, 1.0)) is Trigger.PROTOCOL_BROKEN
+        assert left(link, link.receive(again, 1.0)) is LinkTrigger.PROTOCOL_BROKEN
 
 
 def test_a_frame_without_a_fence_ends_the_stream() -> None:
     link = linked()
     response = nodelink_pb2.ConnectResponse(command=command("c"))
-    assert left(link, link.receive(response, 0.0)) is Trigger.PROTOCOL_BROKEN
+    assert left(link, link.receive(response, 0.0)) is LinkTrigger.PROTOCOL_BROKEN
 
 
 def test_only_a_welcome_may_come_first_and_only_once() -> None:
     early = dialled()
-    assert left(early, early.receive(frame(command=command("c")), 0.0)) is Trigger.PROTOCOL_BROKEN
+    assert (
+        left(early, early.receive(frame(command=command("c")), 0.0)) is LinkTrigger.PROTOCOL_BROKEN
+    )
     twice = linked()
-    assert left(twice, twice.receive(welcome(), 0.0)) is Trigger.PROTOCOL_BROKEN
+    assert left(twice, twice.receive(welcome(), 0.0)) is LinkTrigger.PROTOCOL_BROKEN
 
 
 def test_a_frame_of_a_kind_from_the_future_is_passed_over() -> None:
@@ -216,7 +220,7 @@ def test_a_frame_of_a_kind_from_the_future_is_passed_over() -> None:
 def test_a_goodbye_without_a_reason_is_told_by_its_message() -> None:
     link = linked()
     effects = link.receive(frame(goodbye={"message": "the relay stops"}), 0.0)
-    assert effects == [LinkClosed(link.address, Trigger.SENT_AWAY, "the relay stops", True)]
+    assert effects == [LinkClosed(link.address, LinkTrigger.SENT_AWAY, "the relay stops", True)]
 
 
 def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
@@ -226,7 +230,7 @@ def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
     )
     effects = link.receive(frame(1, goodbye=goodbye), 0.0)
     assert effects == [
-        LinkClosed("a", Trigger.SENT_AWAY, "LINK_END_NOT_LEADER ask b", was_established=False)
+        LinkClosed("a", LinkTrigger.SENT_AWAY, "LINK_END_NOT_LEADER ask b", was_established=False)
     ]
     assert link.tick(7.6) == []
     assert link.tick(7.8) == [Dial("a")]
@@ -236,20 +240,20 @@ def test_silence_ends_a_stream_and_any_frame_breaks_it() -> None:
     link = linked()
     link.receive(frame(heartbeat_ack={}), 5.0)
     assert link.tick(SILENCE_LIMIT_S + 1) == []
-    assert left(link, link.tick(5.1 + SILENCE_LIMIT_S)) is Trigger.SILENCE
+    assert left(link, link.tick(5.1 + SILENCE_LIMIT_S)) is LinkTrigger.SILENCE
 
 
 def test_a_frame_after_a_lease_of_silence_is_not_looked_at() -> None:
     link = linked()
     effects = link.receive(frame(command=command("c")), SILENCE_LIMIT_S + 0.1)
-    assert left(link, effects) is Trigger.SILENCE
+    assert left(link, effects) is LinkTrigger.SILENCE
     assert not any(isinstance(effect, FrameAccepted) for effect in effects)
 
 
 def test_a_dialled_address_that_never_answers_is_given_up() -> None:
     link = dialled()
     assert link.deadline_s() == HANDSHAKE_TIMEOUT_S
-    assert left(link, link.tick(HANDSHAKE_TIMEOUT_S + 0.1)) is Trigger.SILENCE
+    assert left(link, link.tick(HANDSHAKE_TIMEOUT_S + 0.1)) is LinkTrigger.SILENCE
 
 
 def test_the_challenge_restarts_the_time_for_the_handshake() -> None:
@@ -264,10 +268,10 @@ def test_the_challenge_restarts_the_time_for_the_handshake() -> None:
 )
 def test_only_a_steady_link_ends_the_back_off(stood_s: float, pause_s: float) -> None:
     link = dialled()
-    link.leave(Trigger.STREAM_ENDED, "", 0.0)
+    link.leave(LinkTrigger.STREAM_ENDED, "", 0.0)
     assert link.tick(1.0) == [Dial("a")]
     link.receive(welcome(), 1.0)
-    link.leave(Trigger.STREAM_ENDED, "", 1.0 + stood_s)
+    link.leave(LinkTrigger.STREAM_ENDED, "", 1.0 + stood_s)
     assert link.deadline_s() == 1.0 + stood_s + pause_s
 
 
@@ -317,14 +321,14 @@ def test_reports_follow_each_other_within_the_window() -> None:
 def test_acknowledging_what_was_never_sent_ends_the_stream() -> None:
     link = linked(reports=10)
     effects = link.receive(frame(report_ack={"sequence": 11}), 0.0)
-    assert left(link, effects) is Trigger.PROTOCOL_BROKEN
+    assert left(link, effects) is LinkTrigger.PROTOCOL_BROKEN
 
 
 def test_wanting_too_many_chunks_ends_the_stream() -> None:
     link = linked()
-    digests = [str(number) for number in range(MAX_WANTED_CHUNKS + 1)]
+    digests = [str(number) for number in range(MAX_REQUESTED_CHUNKS + 1)]
     effects = link.receive(frame(want_values={"digests": digests}), 0.0)
-    assert left(link, effects) is Trigger.PROTOCOL_BROKEN
+    assert left(link, effects) is LinkTrigger.PROTOCOL_BROKEN
 
 
 def test_stopping_says_goodbye_and_ends() -> None:
@@ -381,7 +385,7 @@ def test_only_the_newest_challenge_of_this_link_is_answered() -> None:
 def test_a_statement_of_an_earlier_link_is_not_sent_over_the_next() -> None:
     link = without_heartbeat(linked())
     link.receive(challenged(), 0.0)
-    link.leave(Trigger.STREAM_ENDED, "cut", 1.0)
+    link.leave(LinkTrigger.STREAM_ENDED, "cut", 1.0)
     link.tick(100.0)
     link.sent(SendHello(), 100.0)
     link.receive(welcome(), 100.0)
@@ -393,7 +397,7 @@ def test_a_challenge_of_another_size_ends_the_stream() -> None:
     link = linked()
     effects = link.receive(challenged(b"short"), 0.0)
     assert isinstance(effects[-1], LinkClosed)
-    assert effects[-1].trigger is Trigger.PROTOCOL_BROKEN
+    assert effects[-1].trigger is LinkTrigger.PROTOCOL_BROKEN
 
 
 def test_a_new_timing_is_answered_at_once_and_then_kept() -> None:

@@ -5,14 +5,16 @@ from __future__ import annotations
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import LinkClosed
 from souverix.node.link.link import Link
-from souverix.node.link.link_states import Trigger
-from souverix.node.link.link_status import VISIT_GRACE_S, LinkWatch
+from souverix.node.link.link_states import LinkTrigger
+from souverix.node.link.link_status import SCHEDULE_GRACE_S, LinkWatch
 
 
 def test_an_outage_counts_from_the_end_of_the_link_and_names_the_last_cause() -> None:
     watch = LinkWatch(Link(DialPlan(["a:1"], lambda: 0.0), None, 5.0), 0.0)
-    watch.closed(LinkClosed("a:1", Trigger.SILENCE, "silent", was_established=True), 100.0)
-    watch.closed(LinkClosed("a:1", Trigger.STREAM_ENDED, "refused", was_established=False), 130.0)
+    watch.closed(LinkClosed("a:1", LinkTrigger.SILENCE, "silent", was_established=True), 100.0)
+    watch.closed(
+        LinkClosed("a:1", LinkTrigger.STREAM_ENDED, "refused", was_established=False), 130.0
+    )
     assert watch.status(145.0) == (False, "not linked for 45s: refused")
 
 
@@ -21,9 +23,9 @@ def test_a_pause_between_visits_is_in_order_until_the_next_visit_is_overdue() ->
     link = Link(plan, None, 5.0)
     watch = LinkWatch(link, 0.0)
     plan.pause_until(700.0)
-    watch.closed(LinkClosed("a:1", Trigger.VISIT_OVER, "", was_established=True), 100.0)
+    watch.closed(LinkClosed("a:1", LinkTrigger.VISIT_OVER, "", was_established=True), 100.0)
     assert watch.status(100.0) == (True, "between two visits; the next is due in 10m")
     link.tick(700.0)
     assert watch.status(701.0).is_in_order
-    overdue = watch.status(700.0 + VISIT_GRACE_S)
+    overdue = watch.status(700.0 + SCHEDULE_GRACE_S)
     assert overdue == (False, "not linked for 10s: a:1 has not answered yet")

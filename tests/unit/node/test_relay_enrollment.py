@@ -5,16 +5,16 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 from souverix.node.relay.enrollment import (
-    MAX_CARRIED,
-    MAX_CARRIED_OF_HOST,
-    Places,
+    MAX_PROXIED,
+    MAX_PROXIED_PER_HOST,
+    ProxySlots,
 )
 
 
 async def test_a_free_place_goes_to_the_newest_caller_that_still_waits() -> None:
-    places = Places()
+    places = ProxySlots()
     async with AsyncExitStack() as waiting, AsyncExitStack() as carried:
-        for number in range(MAX_CARRIED - 1):
+        for number in range(MAX_PROXIED - 1):
             await carried.enter_async_context(places.request(f"host-{number}"))
         async with places.request("last") as last:
             assert last.is_set()
@@ -26,10 +26,10 @@ async def test_a_free_place_goes_to_the_newest_caller_that_still_waits() -> None
 
 
 async def test_one_machine_cannot_take_all_places() -> None:
-    places = Places()
+    places = ProxySlots()
     async with AsyncExitStack() as stack:
         granted = [
-            await stack.enter_async_context(places.request("greedy")) for _ in range(MAX_CARRIED)
+            await stack.enter_async_context(places.request("greedy")) for _ in range(MAX_PROXIED)
         ]
-        assert sum(each.is_set() for each in granted) == MAX_CARRIED_OF_HOST
+        assert sum(each.is_set() for each in granted) == MAX_PROXIED_PER_HOST
         assert (await stack.enter_async_context(places.request("other"))).is_set()

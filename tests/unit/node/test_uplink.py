@@ -8,21 +8,21 @@ from pathlib import Path
 import pytest
 
 from souverix.node.link import uplink
-from souverix.node.link.uplink import Loss, Segments, Uplink
+from souverix.node.link.uplink import LossEstimator, SegmentCounts, Uplink
 from souverix.payloads.files import Piece, Pieces
 from tests.unit.node.made_up import settings
 
 
 def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
-    loss = Loss()
+    loss = LossEstimator()
     for connections, percent in [
-        ({"a": Segments(60, 0)}, None),
-        ({"a": Segments(90, 2), "b": Segments(9, 0)}, None),
-        ({"a": Segments(90, 2), "b": Segments(10, 0)}, 2.0),
-        ({"b": Segments(109, 50)}, 2.0),
+        ({"a": SegmentCounts(60, 0)}, None),
+        ({"a": SegmentCounts(90, 2), "b": SegmentCounts(9, 0)}, None),
+        ({"a": SegmentCounts(90, 2), "b": SegmentCounts(10, 0)}, 2.0),
+        ({"b": SegmentCounts(109, 50)}, 2.0),
         # A connection that ended and one that began under the same name: all of its segments are new.
-        ({"b": Segments(101, 0)}, 25.0),
-        ({"b": Segments(201, 0)}, 0.0),
+        ({"b": SegmentCounts(101, 0)}, 25.0),
+        ({"b": SegmentCounts(201, 0)}, 0.0),
         ({}, 0.0),
     ]:
         loss.update(connections)

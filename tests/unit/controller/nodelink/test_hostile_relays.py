@@ -15,7 +15,7 @@ from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, RECONNECT_INCIDEN
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.link import link
-from souverix.node.link.certificates import certificate_of
+from souverix.node.link.certificates import load_agent_certificate
 from souverix.node.link.connection import new_dialler
 from souverix.node.relay.session import unsealed
 from souverix.node.storage.statedir import Database
@@ -77,7 +77,7 @@ async def node(
     """Runs the agent with a certificate. It dials `addresses` first, and then the controller if `direct`."""
     assert served.certificates is not None
     files = served.certificates.leaf(ROOT, Kind.NODE, NODE)
-    certificate = certificate_of(files, NODE, [Kind.NODE])
+    certificate = load_agent_certificate(files, NODE, [Kind.NODE])
     async with running_agent(
         path / "agent",
         *addresses,

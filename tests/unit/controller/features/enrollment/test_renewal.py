@@ -23,7 +23,7 @@ from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.agent.v1 import renewal_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.node.link import renewing
-from souverix.node.link.certificates import certificate_of
+from souverix.node.link.certificates import load_agent_certificate
 from souverix.node.link.renewing import Renewer
 from souverix.trust.authority import new_csr
 from souverix.trust.certificates import fingerprint, to_der
@@ -87,7 +87,7 @@ async def asked(
 
 
 def renewer(zone: Enrolling, directory: Path, name: str, *enrollment: str) -> Renewer:
-    certificate = certificate_of(TrustFiles.in_directory(directory), name, [Kind.NODE])
+    certificate = load_agent_certificate(TrustFiles.in_directory(directory), name, [Kind.NODE])
     address = zone.federation.address(DOMAIN)
     return Renewer(certificate, certificate.agent_tls, [address], enrollment, lambda: 0.0)
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from controller.install.restore import restore_command
 from souverix.cli.exit_codes import ExitCode
-from souverix.node.link.joining import wipe_order
+from souverix.node.link.joining import fetch_wipe_order
 from souverix.trust.certificates import key_hash_of, parse_pem
 from souverix.trust.files import write_authority
 from souverix.trust.keys import to_pem
@@ -94,7 +94,7 @@ async def test_a_node_that_missed_a_rotation_is_told_to_wipe_itself(tree: Tree) 
         name="nodes/lost", transition=transition, reason="lost"
     )
     await to_thread(tree.operator.call, request, ZONE)
-    _, domain = await wipe_order([tree.federation.enrollment_address(ZONE)], own)
+    _, domain = await fetch_wipe_order([tree.federation.enrollment_address(ZONE)], own)
     assert domain == ZONE
 
 

@@ -10,7 +10,7 @@ from controller.fleet.connectivity.spectrum import Mode, Thresholds
 from controller.fleet.connectivity.table import ConnectivityTable, Disconnect
 from controller.fleet.connectivity.timing import MAX_DETECTION_S, LinkTiming
 from souverix.node.link.dialling import MAX_SPREAD_S
-from souverix.node.link.link import MAX_HEARTBEAT_SHARE, MAX_SILENCE_LIMIT_S
+from souverix.node.link.link import MAX_HEARTBEAT_FRACTION, MAX_SILENCE_LIMIT_S
 
 
 def timing_of(nodes: int, lease_ttl_s: float = LogSection().lease_ttl_s) -> LinkTiming:
@@ -40,7 +40,7 @@ def test_a_small_zone_keeps_the_configured_times(nodes: int) -> None:
 def test_agents_can_keep_to_every_timing_whatever_the_lease(nodes: int, lease_ttl_s: float) -> None:
     timing = timing_of(nodes, lease_ttl_s)
     assert timing.interval_s == timing_of(nodes).interval_s
-    assert timing.interval_s <= MAX_HEARTBEAT_SHARE * timing.leader_silence_s + 1e-9
+    assert timing.interval_s <= MAX_HEARTBEAT_FRACTION * timing.leader_silence_s + 1e-9
     assert lease_ttl_s <= timing.leader_silence_s <= MAX_SILENCE_LIMIT_S
     assert timing.spread_s <= MAX_SPREAD_S
     assert timing.leader_silence_s + timing.spread_s <= timing.failover_s
