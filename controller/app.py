@@ -39,7 +39,7 @@ from controller.features import (
     supply,
     tunnels,
 )
-from controller.features.moves.switch import Moved, complete_switch
+from controller.features.moves.switch import DomainMoved, complete_switch
 from controller.pki.credentials import load_oidc_authenticator, load_signer, read_credentials
 from controller.pki.signing import Ed25519Signer
 from controller.replica.configured_log import open_log
@@ -193,7 +193,7 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
         except asyncio.CancelledError:
             if not (is_assembling and stop.is_set()):
                 raise
-        except (RebuildRequired, Moved) as restart:
+        except (RebuildRequired, DomainMoved) as restart:
             known_invalidations = (
                 restart.known_invalidations if isinstance(restart, RebuildRequired) else None
             )

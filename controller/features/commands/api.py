@@ -12,7 +12,7 @@ from controller.auth.authorizer import DomainVisibility, is_always_visible
 from controller.auth.caller import Caller
 from controller.features.commands.targets import find_matching_nodes, forecast_targets
 from controller.features.commands.waits import DeliveryForecaster
-from controller.features.nodes.reads import snapshot_of
+from controller.features.nodes.reads import take_node_snapshot
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.issuing import build_command_facts, derive_command_id
 from controller.fleet.commands.messages import (
@@ -181,7 +181,7 @@ class CommandService(ServicePart):
 
     async def _snapshot(self, domains: list[str]) -> Snapshot:
         await self._replica.nodes.caught_up()
-        return snapshot_of(self._replica, current_freshness(self._replica), domains)
+        return take_node_snapshot(self._replica, current_freshness(self._replica), domains)
 
     async def cancel_command(
         self, request: command_pb2.CancelCommandRequest, caller: Caller

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from controller.auth.authorizer import DomainVisibility
-from controller.features.nodes.clusters import Members, members_of
+from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import (
     DomainSummaries,
@@ -78,18 +78,18 @@ class DomainSummaryBuilder:
 
     async def _clusters(
         self, domains: Sequence[str], tree: DomainTree, is_visible: DomainVisibility
-    ) -> dict[str, Members]:
+    ) -> dict[str, ClusterMembers]:
         """Returns the cluster members by domain, omitting domains without members."""
         clusters = {}
         for domain in filter(self._replica.nodes.graph.edges().memberships, domains):
-            members = await members_of(self._replica, tree.subtree(domain), is_visible)
+            members = await find_cluster_members(self._replica, tree.subtree(domain), is_visible)
             if members.domains:
                 clusters[domain] = members
         return clusters
 
 
 def _domains_to_count(
-    domains: Sequence[str], tree: DomainTree, clusters: dict[str, Members]
+    domains: Sequence[str], tree: DomainTree, clusters: dict[str, ClusterMembers]
 ) -> list[str]:
     """Returns the domains whose nodes are counted: the subtrees of `domains` and the domains of cluster members."""
     subtree_domains = {descendant for domain in domains for descendant in tree.subtree(domain)}
@@ -97,7 +97,10 @@ def _domains_to_count(
 
 
 async def _apply_selection(
-    summaries: DomainSummaries, request: Any, selection: NodeSelection, clusters: dict[str, Members]
+    summaries: DomainSummaries,
+    request: Any,
+    selection: NodeSelection,
+    clusters: dict[str, ClusterMembers],
 ) -> DomainSummaries:
     """Adds cluster summaries and applies the node filter. Neither can be derived from per-domain totals."""
     columns, mask, by_cluster = selection.columns, selection.mask, {}

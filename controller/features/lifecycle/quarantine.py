@@ -98,22 +98,24 @@ class QuarantineReconciler(Reconciler[str]):
         self.audit(proposal, key.domain, record)
 
     def _decide(self, facts: Facts, subject: str) -> tuple[Key, TransitionRequest] | None:
-        """Returns the key of a node's lifecycle, and the transition that is due. None if the facts do not demand it."""
-        node_at, breach = find_node(facts, subject), self._due.get(subject)
-        if node_at is None or breach is None or not self.decides(node_at.home.domain):
+        """Returns a node's lifecycle key and quarantine transition, or None if its current state does not warrant
+        quarantine.
+        """
+        location, breach = find_node(facts, subject), self._due.get(subject)
+        if location is None or breach is None or not self.decides(location.home.domain):
             return None
-        key = Key(node_at.home.domain, subject, LIFECYCLE)
+        key = Key(location.home.domain, subject, LIFECYCLE)
         rules = effective_quarantine_rules(facts, key.domain)
         now_ms = wall_clock_ms()
-        node_facts = read_lifecycle_evidence(
+        evidence = read_lifecycle_evidence(
             facts, key.domain, subject, self.replica.histories.of, now_ms
         )
         if (
             rules is None
-            or node_facts is None
+            or evidence is None
             or find_conflicted_aspects(facts, [(key, facts.siblings(key))])
         ):
             return None
-        score = DriftAnalyzer(facts, now_ms).drift_of(node_at).score
-        request = quarantine_for_breach(node_facts, rules, breach, score)
+        score = DriftAnalyzer(facts, now_ms).drift_of(location).score
+        request = quarantine_for_breach(evidence, rules, breach, score)
         return (key, replace(request, decided_by=self.principal)) if request is not None else None

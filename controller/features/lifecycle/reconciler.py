@@ -1,7 +1,8 @@
-"""Moves nodes to their next lifecycle stage when the evidence supports it.
+"""Advances nodes to their next lifecycle stage based on their connectivity and reports.
 
-The evidence is evaluated in `controller/fleet/lifecycle/evidence.py`. How long a node's health has supported a move is
-counted from the arrival of the first such report. A new leader counts from the arrival of the last report.
+The evidence is evaluated in `controller/fleet/lifecycle/evidence.py`. Some transitions require a health state to
+persist for a while. Their timer starts when the first report with that state arrives. After a failover, it restarts
+from the arrival of the latest report.
 """
 
 from __future__ import annotations
@@ -39,33 +40,37 @@ from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 
-#: The aspects of a node that count as evidence.
+#: The node aspects whose changes can trigger a transition.
 TRIGGER_ASPECTS = (LIFECYCLE, LINK_STATE, ACTUAL_STATE)
 
 
-class _Pending(NamedTuple):
-    """A move that the node's health supports, and since when, in monotonic seconds."""
+class _TransitionTimer(NamedTuple):
+    """A transition that is waiting for the node's health state to persist. `since_s` is in monotonic seconds."""
 
     transition: LifecycleTrigger
     since_s: float
 
 
 class LifecycleReconciler(Reconciler[str]):
-    """Moves the nodes ("nodes/{id}") of the domains of which this controller is master-of-record."""
+    """Reconciles node lifecycles in the domains for which this controller is master-of-record. Keys are
+    "nodes/{id}".
+    """
 
-    #: A rack that is switched on needs only a few commits.
+    #: Batches transitions, so that powering on a whole rack takes only a few commits.
     pause_s = 0.25
     needs_recovery = True
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
         self._default_automation = replica.config.lifecycle
-        self._domain_automation = {own.domain: own for own in self._default_automation.domains}
+        self._domain_automation = {
+            override.domain: override for override in self._default_automation.domains
+        }
         self._domains: frozenset[str] = frozenset()
-        self._timers: dict[str, _Pending] = {}
+        self._timers: dict[str, _TransitionTimer] = {}
 
     def begin(self) -> None:
-        """Adds all nodes of the domains for which this controller decides."""
+        """Resets all timers, and queues the nodes of the domains for which this controller is master-of-record."""
         self.queue.clear()
         self._timers.clear()
         self._domains = frozenset()
@@ -84,16 +89,18 @@ class LifecycleReconciler(Reconciler[str]):
         )
 
     def _may_move(self, domain: str, subject: str) -> bool:
-        """Tells whether a node must be evaluated. Most reports are of active nodes that stay healthy."""
+        """Returns whether a node needs to be evaluated. This skips most reports, which come from healthy,
+        active nodes.
+        """
         report = self.state.winner(Key(domain, subject, ACTUAL_STATE))
         if report is None or subject in self._timers:
             return True
-        recorded = LIFECYCLE.read(self.state, domain, subject)
-        return recorded is None or not is_stable(recorded, report.unchecked_body())
+        lifecycle = LIFECYCLE.read(self.state, domain, subject)
+        return lifecycle is None or not is_stable(lifecycle, report.unchecked_body())
 
     def _follow_domains(self) -> None:
-        """Adds the nodes of new domains. If a domain was lost, starts over, because the timers for it are no longer
-        valid.
+        """Queues the nodes of newly acquired domains. Starts over if a domain was lost, because its timers are
+        invalid.
         """
         domains = frozenset(filter(self.decides, self.state.authority.records))
         if self._domains - domains:
@@ -109,43 +116,45 @@ class LifecycleReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        due = self._due_transitions(StateScan(self.state), key)
-        return partial(self._transition, subject=key) if isinstance(due, list) else due
+        transitions = self._due_transitions(StateScan(self.state), key)
+        return (
+            partial(self._transition, subject=key) if isinstance(transitions, list) else transitions
+        )
 
     def _transition(self, proposal: Proposal, subject: str) -> None:
-        due = self._due_transitions(proposal, subject)
+        transitions = self._due_transitions(proposal, subject)
         home = find_node_home(proposal, subject)
-        if home is None or not isinstance(due, list):
+        if home is None or not isinstance(transitions, list):
             return
         key = Key(home.domain, subject, LIFECYCLE)
-        for request in due:
-            decided = replace(request, decided_by=self.principal)
-            new_state = apply_transition(key.read(proposal), decided, proposal.wall_ms)
+        for request in transitions:
+            attributed_request = replace(request, decided_by=self.principal)
+            new_state = apply_transition(key.read(proposal), attributed_request, proposal.wall_ms)
             proposal.write(*key, new_state, principal=self.principal)
 
     def _due_transitions(
         self, facts: Facts, subject: str
     ) -> list[TransitionRequest] | float | None:
-        """Returns the moves that are due, or in how many seconds one may be, or None."""
+        """Returns the transitions that are due now, the seconds until the next check, or None if nothing is pending."""
         domain = self._deciding_domain(facts, subject)
         history, now_ms = self.replica.histories.of, wall_clock_ms()
-        node_facts = (
+        evidence = (
             read_lifecycle_evidence(facts, domain, subject, history, now_ms) if domain else None
         )
-        if domain is None or node_facts is None:
+        if domain is None or evidence is None:
             self._timers.pop(subject, None)
             return None
         automation = self._domain_automation.get(domain, self._default_automation)
-        if moves := immediate_transitions(node_facts, automation):
-            return moves
-        pending = pending_transition(node_facts, automation)
+        if transitions := immediate_transitions(evidence, automation):
+            return transitions
+        pending = pending_transition(evidence, automation)
         if pending is None:
             self._timers.pop(subject, None)
-            return REPORTED_WITHIN_MS / 1000 if will_report_become_current(node_facts) else None
+            return REPORTED_WITHIN_MS / 1000 if will_report_become_current(evidence) else None
         timer = self._timers.get(subject)
         if timer is None or timer.transition is not pending.transition:
-            since_s = _arrived_s(facts, domain, subject)
-            timer = self._timers[subject] = _Pending(pending.transition, since_s)
+            since_s = _evidence_arrival_s(facts, domain, subject)
+            timer = self._timers[subject] = _TransitionTimer(pending.transition, since_s)
         remaining_s = timer.since_s + pending.after_s - time.monotonic()
         return (
             remaining_s
@@ -154,7 +163,9 @@ class LifecycleReconciler(Reconciler[str]):
         )
 
     def _deciding_domain(self, facts: Facts, subject: str) -> str | None:
-        """Returns the node's domain. None if this controller does not decide there or the lifecycle is in conflict."""
+        """Returns the node's domain, or None if it has another master-of-record or the node's lifecycle has a
+        conflict.
+        """
         home = find_node_home(facts, subject)
         if home is None or home.domain not in self._domains:
             return None
@@ -164,9 +175,11 @@ class LifecycleReconciler(Reconciler[str]):
         return None if find_conflicted_aspects(facts, [(key, facts.siblings(key))]) else home.domain
 
 
-def _arrived_s(facts: Facts, domain: str, subject: str) -> float:
-    """Returns when the evidence about a node's health was complete here, in monotonic seconds."""
+def _evidence_arrival_s(facts: Facts, domain: str, subject: str) -> float:
+    """Returns when a node's latest link state and report had both arrived at this controller, in monotonic seconds."""
     keys = [Key(domain, subject, aspect) for aspect in (LINK_STATE, ACTUAL_STATE)]
     wall_ms = wall_clock_ms()
-    arrived = [arrived_ms(facts, key, w) or wall_ms for key in keys if (w := facts.winner(key))]
-    return time.monotonic() - max(0, wall_ms - max(arrived, default=wall_ms)) / 1000
+    arrivals_ms = [
+        arrived_ms(facts, key, winner) or wall_ms for key in keys if (winner := facts.winner(key))
+    ]
+    return time.monotonic() - max(0, wall_ms - max(arrivals_ms, default=wall_ms)) / 1000

@@ -1,6 +1,6 @@
-"""Reads the gauge metrics of a replica at intervals.
+"""Samples a replica's gauge metrics periodically.
 
-The readings are taken on the event loop. Exporters run in their own threads and see only these readings, never the
+Sampling runs on the event loop. Exporters run in their own threads, and access only the samples, never the replica's
 state.
 """
 
@@ -31,18 +31,17 @@ from souverix.v1.drift_pb2 import DriftState
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between two measurements of the event loop's delay.
-LAG_STEP_S = 0.1
+#: Seconds between measurements of the event loop lag.
+LAG_SAMPLE_INTERVAL_S = 0.1
 
-#: Longest time between two readings of all other gauges, even if they are exported less often. So a scrape finds fresh
-#: values.
+#: Maximum seconds between samples of the other gauges. Keeps scraped values fresh even with a longer export interval.
 MAX_POLL_INTERVAL_S = 5.0
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-class Gauges:
-    """All gauges of one replica. `run` must be running."""
+class GaugeCollector:
+    """Collects all gauges of a replica. Values are updated only while `run` is active."""
 
     def __init__(
         self,
@@ -51,7 +50,7 @@ class Gauges:
         node_links: Sized,
         readers: Sequence[Callable[[], Iterable[GaugeValue]]],
     ) -> None:
-        """`readers` return the gauges of features."""
+        """Registers the gauges. `readers` are callbacks that return the gauge values of other features."""
         self._readers = readers
         self._replica = replica
         self._links = links
@@ -66,13 +65,13 @@ class Gauges:
         return lambda: self._readings.get(name, ())
 
     async def run(self) -> None:
-        """Takes readings until cancelled."""
+        """Samples the gauges until cancelled."""
         loop = asyncio.get_running_loop()
         interval_s = min(self._replica.config.telemetry.interval_s, MAX_POLL_INTERVAL_S)
         next_read_s = loop.time()
         while True:
-            due_s = loop.time() + LAG_STEP_S
-            await asyncio.sleep(LAG_STEP_S)
+            due_s = loop.time() + LAG_SAMPLE_INTERVAL_S
+            await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
             now_s = loop.time()
             self._worst_lag_s = max(self._worst_lag_s, now_s - due_s)
             if now_s >= next_read_s:
@@ -109,10 +108,10 @@ class Gauges:
     def _journal_gauges(self) -> Iterator[GaugeValue]:
         try:
             journal = self._replica.journal()
-            waiting, token = journal.waiting, journal.fencing_token
+            queue_depth, token = journal.waiting, journal.fencing_token
         except JournalClosed:
-            waiting, token = 0, 0
-        yield catalogue.QUEUE_DEPTH, waiting
+            queue_depth, token = 0, 0
+        yield catalogue.QUEUE_DEPTH, queue_depth
         yield catalogue.FENCING_TOKEN, token
         yield catalogue.LEADERSHIP, int(self._replica.is_leader)
 
@@ -141,7 +140,9 @@ class Gauges:
                     yield catalogue.SYNC_BACKLOG, count, peer.controller, kind
 
     def _node_gauges(self) -> Iterator[GaugeValue]:
-        """Reads the totals that follow the log. The cost depends on the number of domains, not of nodes."""
+        """Yields node counts from the read model's running totals. The cost grows with the number of domains, not
+        nodes.
+        """
         columns, freshness = self._replica.nodes.columns, current_freshness(self._replica)
         for domain in self._replica.state.authority.records:
             scope = ScopeSums(columns, [domain], freshness)

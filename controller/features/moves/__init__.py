@@ -1,19 +1,19 @@
-"""Moves of sites below another parent. `federation.writes.moves` has the steps."""
+"""Moves a domain to a different parent. See `federation.writes.moves` for the phases and terminology."""
 
 from __future__ import annotations
 
-from controller.features.moves.api import MoveMethods
+from controller.features.moves.api import MoveService
 from controller.features.moves.coordinator import MoveCoordinator
-from controller.features.moves.replies import MoveReplies
-from controller.features.moves.switch import Switch
+from controller.features.moves.replies import MoveResponder
+from controller.features.moves.switch import SuccessorSwitch
 from controller.rpc.host import Host
 from souverix.v1 import move_pb2
 
 
 def install(host: Host) -> None:
-    """Serves moves, and takes this controller's part in them."""
+    """Registers MoveService, and the background tasks that carry out this controller's part in a move."""
     replica = host.replica
-    host.serve(move_pb2, MoveMethods(replica))
+    host.serve(move_pb2, MoveService(replica))
     host.run_on_leader(MoveCoordinator(replica))
-    host.run_on_leader(MoveReplies(replica, host.issuer))
-    host.run_always(Switch(replica, host.issuer, host.blobs))
+    host.run_on_leader(MoveResponder(replica, host.issuer))
+    host.run_always(SuccessorSwitch(replica, host.issuer, host.blobs))

@@ -1,4 +1,4 @@
-"""MoveService: orders, shows, cancels and closes moves."""
+"""MoveService: starts, inspects, cancels and closes domain moves."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ from controller.auth.client_identity import published_cas
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.moves.blockers import (
-    MAX_NAMED,
-    blockers,
-    left_behind,
-    lives_in,
-    rotations,
-    unable_to_follow,
+    MAX_LISTED,
+    find_move_blockers,
+    find_rotation_blockers,
+    find_stranded_nodes,
+    format_stranded_nodes,
+    is_placed_in,
 )
-from controller.features.moves.effects import NodeChange, NodeChanges, effects, released_policies
-from controller.features.moves.progress import absent_nodes, move_message
-from controller.features.moves.slices import over_nodes
+from controller.features.moves.effects import (
+    NodeChange,
+    NodeChangePreview,
+    describe_effects,
+    find_policies_released_by_move,
+)
+from controller.features.moves.progress import build_move_message, find_unmigrated_nodes
+from controller.features.moves.slices import scan_nodes
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain import is_known_domain
@@ -41,17 +46,17 @@ from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.trust.certificates import to_der
 from souverix.v1 import authority_pb2, move_pb2
 
-#: The modes in which a controller would not fetch the next step by itself, or only much later.
-_VISITING = (authority_pb2.SYNC_MODE_PERIODIC, authority_pb2.SYNC_MODE_MANUAL)
+#: Sync modes in which a controller would receive the next phase of a move late or not at all.
+_INTERMITTENT_SYNC_MODES = (authority_pb2.SYNC_MODE_PERIODIC, authority_pb2.SYNC_MODE_MANUAL)
 
 
-class MoveMethods(ServicePart):
-    """The methods of one replica."""
+class MoveService(ServicePart):
+    """Implements the MoveService RPCs."""
 
     async def start_move(
         self, request: move_pb2.StartMoveRequest, caller: Caller
     ) -> move_pb2.StartMoveResponse:
-        """Orders a move, unless it was ordered before. Raises `WrongState` with all that stands in its way."""
+        """Starts a move, or returns it if it was already started. Raises `WrongState`, listing all blockers."""
         move = DomainMove(
             source=check_id(request.domain, "domain"),
             parent=check_id(request.parent, "parent"),
@@ -62,61 +67,74 @@ class MoveMethods(ServicePart):
         )
         check_id(controller_id_for_domain(move.successor), "successor")
         check_text(request.reason, "reason")
-        earlier = self._last_move(move.source, caller)
-        is_repeat = earlier and (earlier.parent, earlier.successor) == (move.parent, move.successor)
-        if earlier and is_repeat and self._has_effect(earlier):
-            self._require_admin(request, caller, earlier.ancestor)
-            return move_pb2.StartMoveResponse(move=move_message(self._state, earlier))
+        previous_move = self._last_move(move.source, caller)
+        is_repeat = previous_move and (previous_move.parent, previous_move.successor) == (
+            move.parent,
+            move.successor,
+        )
+        if previous_move and is_repeat and self._has_effect(previous_move):
+            self._require_admin(request, caller, previous_move.ancestor)
+            return move_pb2.StartMoveResponse(move=build_move_message(self._state, previous_move))
         move.ancestor = self._ancestor_of(move, caller)
         self._require_admin(request, caller, move.ancestor)
         self._check_ids(move)
         state, source = self._state, move.source
-        nodes = await over_nodes(
-            state, source, lambda scan, some: [s for s in some if lives_in(scan, source, s)]
+        nodes = await scan_nodes(
+            state,
+            source,
+            lambda scan, subjects: [
+                subject for subject in subjects if is_placed_in(scan, source, subject)
+            ],
         )
-        changes = await over_nodes(state, source, NodeChanges(state, move).of)
-        unable: list[str] = []
+        changes = await scan_nodes(state, source, NodeChangePreview(state, move).of)
+        stranded_nodes: list[str] = []
         if self._replica.credentials is not None:
-            unable = await over_nodes(
-                state, source, lambda scan, some: unable_to_follow(scan, source, some)
+            stranded_nodes = await scan_nodes(
+                state, source, lambda scan, subjects: find_stranded_nodes(scan, source, subjects)
             )
 
         def decide(context: WriteContext) -> None:
             self._check_ids(move)
-            if found := list(self._blockers(move, changes, unable, context.proposal.wall_ms)):
-                raise WrongState(f"{source} cannot move now: {'; '.join(found)}", domain=source)
+            if problems := list(
+                self._blockers(move, changes, stranded_nodes, context.proposal.wall_ms)
+            ):
+                raise WrongState(f"cannot move {source}: {'; '.join(problems)}", domain=source)
             if self._replica.credentials is not None:
                 move.authority = to_der(published_cas(state, source)[0])
             moves.start_move(context.proposal, move)
 
-        def show(facts: Facts, reply: Any) -> None:
-            reply.move.CopyFrom(move_message(state, move))
-            reply.effects.extend(effects(state, move, changes, wall_clock_ms()))
+        def fill_reply(facts: Facts, reply: Any) -> None:
+            reply.move.CopyFrom(build_move_message(state, move))
+            reply.effects.extend(describe_effects(state, move, changes, wall_clock_ms()))
             reply.node_count = len(nodes)
 
         reply: move_pb2.StartMoveResponse = await write_as_parent(
-            self._replica, request, caller, move.ancestor, f"domains/{source}", decide, show
+            self._replica, request, caller, move.ancestor, f"domains/{source}", decide, fill_reply
         )
         return reply
 
     async def get_move(
         self, request: move_pb2.GetMoveRequest, caller: Caller
     ) -> move_pb2.GetMoveResponse:
-        """Returns the last move of a domain. Raises `NotFound`."""
+        """Returns a domain's most recent move. Raises `NotFound` if there is none."""
         move = self._required_move(request.domain, caller)
-        message = move_message(self._state, move)
+        message = build_move_message(self._state, move)
         if MovePhase(move.phase) == MovePhase.DONE:
-            absent = await over_nodes(
-                self._state, move.successor, lambda scan, some: absent_nodes(scan, move, some)
+            absent_ids = await scan_nodes(
+                self._state,
+                move.successor,
+                lambda scan, subjects: find_unmigrated_nodes(scan, move, subjects),
             )
-            message.absent_node_count = len(absent)
-            message.absent_nodes.extend(sorted(absent)[:MAX_NAMED])
+            message.absent_node_count = len(absent_ids)
+            message.absent_nodes.extend(sorted(absent_ids)[:MAX_LISTED])
         return move_pb2.GetMoveResponse(move=message)
 
     async def cancel_move(
         self, request: move_pb2.CancelMoveRequest, caller: Caller
     ) -> move_pb2.CancelMoveResponse:
-        """Gives a move up. Raises `WrongState` if it is too late, or if another controller coordinates it."""
+        """Cancels a move. Raises `WrongState` if the successor already exists, or if another controller is the
+        coordinator.
+        """
 
         def cancel(proposal: Proposal, move: DomainMove) -> None:
             if MovePhase(move.phase) != MovePhase.CANCELLED:
@@ -128,12 +146,16 @@ class MoveMethods(ServicePart):
     async def close_move(
         self, request: move_pb2.CloseMoveRequest, caller: Caller
     ) -> move_pb2.CloseMoveResponse:
-        """Ends all open writers. Raises `WrongState` if it is too early, or if the move has another coordinator."""
+        """Stops copying late writes from the moved domain's former upstream controllers.
+
+        Raises `WrongState` if the move is not DONE, or if another controller is the coordinator.
+        """
 
         def close(proposal: Proposal, move: DomainMove) -> None:
             if MovePhase(move.phase) != MovePhase.DONE:
                 raise WrongState(
-                    f"the move of {move.source} is {MovePhase(move.phase).name}; it can be closed only when it is DONE",
+                    f"cannot close the move of {move.source}: it is in phase "
+                    f"{MovePhase(move.phase).name} and must be DONE",
                     domain=move.source,
                 )
             if move.open_writers:
@@ -145,19 +167,20 @@ class MoveMethods(ServicePart):
     async def _change(
         self, request: Any, caller: Caller, change: Callable[[Proposal, DomainMove], None]
     ) -> Any:
-        """Changes a move that this controller coordinates. Raises `NotFound`, `WrongState`."""
+        """Applies `change` to a move that this controller coordinates. Raises `NotFound` or `WrongState`."""
         move = self._required_move(request.domain, caller)
 
         def decide(context: WriteContext) -> None:
             if move.coordinator != self._state.controller:
                 raise WrongState(
-                    f"{move.coordinator} coordinates this move; ask it", domain=move.source
+                    f"this move is coordinated by {move.coordinator}; send the request to that controller",
+                    domain=move.source,
                 )
             move.CopyFrom(moves.reload_move(self._state, move))
             change(context.proposal, move)
 
-        def show(facts: Facts, reply: Any) -> None:
-            reply.move.CopyFrom(move_message(self._state, move))
+        def fill_reply(facts: Facts, reply: Any) -> None:
+            reply.move.CopyFrom(build_move_message(self._state, move))
 
         resource = f"domains/{move.source}"
         return await write(
@@ -167,118 +190,142 @@ class MoveMethods(ServicePart):
             move.ancestor,
             resource,
             decide,
-            show,
+            fill_reply,
             needs_authority=False,
         )
 
     def _has_effect(self, move: DomainMove) -> bool:
-        """Tells whether a move is not cancelled, and is not only the word of a controller below."""
-        is_real = is_binding(self._state, move) or self._state.authority.path_of(move.successor)
-        return bool(is_real) and MovePhase(move.phase) != MovePhase.CANCELLED
+        """Returns whether a move is neither cancelled nor merely an unverified claim by a downstream controller."""
+        is_verified = is_binding(self._state, move) or self._state.authority.path_of(move.successor)
+        return bool(is_verified) and MovePhase(move.phase) != MovePhase.CANCELLED
 
     def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
-        """Raises `AccessDenied`. Rights in one region are not enough: a move changes both."""
+        """Raises `AccessDenied` unless the caller administers the common ancestor, because a move affects both
+        parents.
+        """
         self._replica.authorizer.require(
             Role.DOMAIN_ADMIN, method_for_request(request), caller, ancestor
         )
 
     def _last_move(self, domain: str, caller: Caller) -> DomainMove | None:
-        """Returns the last move from or to a domain that the caller may see.
+        """Returns the most recent move from or to a domain that is visible to the caller, or None.
 
-        One that has not ended comes first. One that is coordinated below never hides one that binds, away from the
-        domain.
+        A binding move out of the domain ranks highest, so that a downstream coordinator cannot hide it. After that,
+        moves in progress rank above finished moves.
         """
-        sees = self._replica.authorizer.sees(caller)
-        found = [
+        is_visible = self._replica.authorizer.sees(caller)
+        candidates = [
             move
             for move in known_moves(self._state)
-            # What stands in the new parent does not follow the phases.
+            # Skip the copy of the record in the new parent, whose phase is not kept up to date.
             if domain in (move.source, move.successor)
             and move.domain != move.parent
-            and (sees(move.domain) or sees(move.ancestor))
+            and (is_visible(move.domain) or is_visible(move.ancestor))
         ]
 
         def rank(move: DomainMove) -> tuple[bool, bool]:
-            binds = is_binding(self._state, move) and MovePhase(move.phase) != MovePhase.CANCELLED
-            return binds and move.source == domain, MovePhase(move.phase) in OPEN_PHASES
+            is_authoritative = (
+                is_binding(self._state, move) and MovePhase(move.phase) != MovePhase.CANCELLED
+            )
+            return is_authoritative and move.source == domain, MovePhase(move.phase) in OPEN_PHASES
 
-        return max(reversed(found), key=rank, default=None)
+        return max(reversed(candidates), key=rank, default=None)
 
     def _required_move(self, domain: str, caller: Caller) -> DomainMove:
-        """Raises `NotFound`."""
+        """Returns a domain's most recent move. Raises `NotFound` if there is none."""
         move = self._last_move(check_id(domain, "domain"), caller)
         if move is None:
-            raise NotFound(f"no move of domain {domain} is known here", domain=domain)
+            raise NotFound(f"no move found for domain {domain} on this controller", domain=domain)
         return move
 
     def _ancestor_of(self, move: DomainMove, caller: Caller) -> str:
-        """Returns the nearest domain that contains both parents. Raises `NotFound` and `InvalidField`."""
-        table, sees = self._state.authority, self._replica.authorizer.sees(caller)
+        """Validates a move, and returns the lowest common ancestor of both parents. Raises `NotFound` or
+        `InvalidField`.
+        """
+        table, is_visible = self._state.authority, self._replica.authorizer.sees(caller)
         for domain in (move.source, move.parent):
-            if not (is_known_domain(self._state, domain) and sees(domain)):
+            if not (is_known_domain(self._state, domain) and is_visible(domain)):
                 raise NotFound(
-                    f"domain {domain} is not known here, or you may not read it; a move needs a controller above both "
-                    "parents, and the role domain-admin there",
+                    f"domain {domain} not found, or you do not have permission to read it; a move "
+                    "must be started at a controller upstream of both parents, and requires the "
+                    "domain-admin role there",
                     domain=domain,
                 )
         source, parent = table.records[move.source], table.records[move.parent]
         if not source.parent or not source.controller:
-            problem = "must be below the root, and have a controller of its own; to move nodes, set their placement"
+            problem = "must be a non-root domain with its own controller; to move individual nodes, set their placement"
             raise InvalidField("domain", problem)
         if not parent.controller or table.is_within(move.parent, move.source):
             raise InvalidField(
-                "parent", "must have a controller of its own, and be outside the domain"
+                "parent", "must have its own controller and be outside the domain being moved"
             )
         if source.parent == move.parent:
-            raise InvalidField("parent", f"is the parent of {move.source} already")
+            raise InvalidField("parent", f"is already the parent of {move.source}")
         return common_ancestor(table, source.parent, move.parent)
 
     def _check_ids(self, move: DomainMove) -> None:
-        """Raises `AlreadyExists` if the successor's ids are taken, and `WrongState` if another move is in the way.
+        """Raises `AlreadyExists` if the successor's IDs are in use, and `WrongState` if another move conflicts.
 
-        A move that is coordinated below is not: if it is real, the source and the new parent take part in only one of
-        the two.
+        Moves with a downstream coordinator are ignored because they could be fabricated. If such a move is genuine, the
+        source and the new parent still take part in only one of the two moves.
         """
         for other in known_moves(self._state):
-            touches = {move.source, move.parent, move.successor} & {other.source, other.successor}
+            shared_domains = {move.source, move.parent, move.successor} & {
+                other.source,
+                other.successor,
+            }
             is_open = MovePhase(other.phase) in OPEN_PHASES and other.domain != other.parent
-            is_in_way = is_open and (touches or other.parent == move.source)
-            if is_in_way and is_binding(self._state, other):
+            is_conflicting = is_open and (shared_domains or other.parent == move.source)
+            if is_conflicting and is_binding(self._state, other):
                 raise WrongState(
-                    f"{other.source} is moving below {other.parent} as {other.successor}; wait for that, or cancel it",
+                    f"{other.source} is already being moved under {other.parent} as "
+                    f"{other.successor}; wait for that move to finish, or cancel it",
                     domain=other.source,
                 )
-        if taken := successor_id_conflict_reason(self._state, move):
-            raise AlreadyExists(taken, domain=move.successor, next_step=NEW_ID_HINT)
+        if reason := successor_id_conflict_reason(self._state, move):
+            raise AlreadyExists(reason, domain=move.successor, next_step=NEW_ID_HINT)
 
     def _blockers(
-        self, move: DomainMove, changes: list[NodeChange], unable: list[str], now_ms: int
+        self, move: DomainMove, changes: list[NodeChange], stranded_nodes: list[str], now_ms: int
     ) -> Iterator[str]:
         state, freshness = self._state, current_freshness(self._replica)
         for domain in (move.source, move.parent):
             if freshness.reachable(domain) is False:
-                yield f"the controller of {domain} is not in sync with {move.coordinator}: wait for its link"
-        if state.authority.records[move.source].sync.mode in _VISITING:
-            yield f"{move.source} has no lasting link: set its sync to continuous for the move"
-        found = list(blockers(state, move.source, move.ancestor, self._own_domain, now_ms))
-        yield from found
-        if unable:
-            yield left_behind(unable)
-        demanding = find_approval_domain(state, move.source) or find_approval_domain(
+                yield (
+                    f"the controller of {domain} is not in sync with {move.coordinator} (wait for it to "
+                    "reconnect)"
+                )
+        if state.authority.records[move.source].sync.mode in _INTERMITTENT_SYNC_MODES:
+            yield f"{move.source} does not sync continuously (set its sync mode to continuous during the move)"
+        source_blockers = list(
+            find_move_blockers(state, move.source, move.ancestor, self._own_domain, now_ms)
+        )
+        yield from source_blockers
+        if stranded_nodes:
+            yield format_stranded_nodes(stranded_nodes)
+        approval_domain = find_approval_domain(state, move.source) or find_approval_domain(
             state, move.parent
         )
-        if demanding and any(
-            each.field.endswith(("target_version", "updater")) for each in changes
+        if approval_domain and any(
+            change.field.endswith(("target_version", "updater")) for change in changes
         ):
             yield (
-                f"versions of nodes would change, for which {demanding} requires approval: give the nodes "
-                "versions that do not depend on the parent first"
+                f"node versions would change, and {approval_domain} requires approval for that (first set "
+                "versions that are not inherited from the parent)"
             )
-        if released := released_policies(state, move):
+        if unapproved_policies := find_policies_released_by_move(state, move):
             yield (
-                f"{move.source} would leave an approval requirement, which would release the unapproved changes of "
-                f"{', '.join(released)}: approve them, or undo them and approve that"
+                f"{move.source} would lose an inherited approval requirement, which would release the "
+                f"unapproved changes of {', '.join(unapproved_policies)} (approve them, or revert them and "
+                "approve the revert)"
             )
         if self._replica.credentials is not None and not published_cas(state, move.source):
-            yield f"{move.source} has no registered CA: add it with `souverixctl federation register-child --ca-cert`"
-        yield from (each for each in rotations(state, move.parent) if each not in found)
+            yield (
+                f"{move.source} has no registered CA (add it with `souverixctl federation register-child "
+                "--ca-cert`)"
+            )
+        yield from (
+            blocker
+            for blocker in find_rotation_blockers(state, move.parent)
+            if blocker not in source_blockers
+        )

@@ -1,4 +1,4 @@
-"""The certificates of a successor. Its authority keeps the key of the source's, so no private key leaves a host."""
+"""Issues the certificates of a successor domain. Its CA reuses the source's CA key, so no private key leaves a host."""
 
 from __future__ import annotations
 
@@ -23,38 +23,62 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey
 
 
-def certify_successor(parent: Authority, move: DomainMove, now: datetime) -> list[bytes]:
-    """At the new parent: returns the chain of the successor's authority. Raises `TrustError`."""
-    former = parse_der(move.authority)
-    constraints = extension_of(former, x509.BasicConstraints)
-    certificate = parent.issue_authority(
-        former.public_key(),
+def certify_successor(parent_ca: Authority, move: DomainMove, now: datetime) -> list[bytes]:
+    """Issues the successor's CA certificate at the new parent, and returns the DER-encoded chain. Raises
+    `TrustError`.
+    """
+    source_certificate = parse_der(move.authority)
+    constraints = extension_of(source_certificate, x509.BasicConstraints)
+    certificate = parent_ca.issue_authority(
+        source_certificate.public_key(),
         move.successor,
         now,
-        # The first name is that of the former path.
-        permit_dns=(permitted_dns_names(former) or ())[1:],
+        # Drop the first name, which is derived from the domain's former path.
+        permit_dns=(permitted_dns_names(source_certificate) or ())[1:],
         may_delegate=constraints is not None and constraints.path_length is None,
     )
-    return [to_der(each) for each in (certificate, *parent.intermediates)]
+    return [to_der(member) for member in (certificate, *parent_ca.intermediates)]
 
 
-def successor_authority(
-    former: Authority, own: Credentials, move: DomainMove, now: datetime
+def open_successor_ca(
+    source_ca: Authority, credentials: Credentials, move: DomainMove, now: datetime
 ) -> Authority:
-    """At the source: returns the authority that the new parent has certified. Raises `TrustError`."""
-    chain = [parse_der(each) for each in move.offer.certificates]
-    authority = Authority.opened(former.key, chain, own.roots, now)
-    if authority.path[-2:] != (move.parent, move.successor):
-        message = f"the offered authority is that of {' > '.join(authority.path)}"
+    """Opens the successor's CA at the source, using the certificate chain that the new parent offered.
+
+    Args:
+        source_ca: The source domain's CA, whose key the successor reuses.
+        credentials: This controller's credentials, which provide the trusted roots.
+        move: The move, including the new parent's offer.
+        now: The time at which to validate the chain.
+
+    Raises:
+        TrustError: If the chain is invalid or was issued for a different domain.
+    """
+    chain = [parse_der(der) for der in move.offer.certificates]
+    ca = Authority.opened(source_ca.key, chain, credentials.roots, now)
+    if ca.path[-2:] != (move.parent, move.successor):
+        message = f"the offered CA certificate is for a different domain ({' > '.join(ca.path)})"
         raise CertificateRefused(Reason.OUT_OF_SCOPE, message)
-    return authority
+    return ca
 
 
-def controller_chain(
-    authority: Authority, own: Credentials, key: TlsKey, controller: str, now: datetime
+def issue_controller_chain(
+    ca: Authority, credentials: Credentials, key: TlsKey, controller: str, now: datetime
 ) -> tuple[x509.Certificate, ...]:
-    """Returns the chain of the successor's controller, with the host names of the present one. Raises `TrustError`."""
-    hosts = [n for n in dns_names_of(own.leaf) if not is_permitted(n, [own.controller_name()])]
-    servers = ServerNames(hosts, ip_addresses_of(own.leaf))
-    leaf = authority.issue(key.public_key(), Kind.CONTROLLER, controller, now, servers=servers)
-    return (leaf, *authority.intermediates)
+    """Issues a certificate for the successor's controller, and returns its chain. Raises `TrustError`.
+
+    Args:
+        ca: The successor's CA.
+        credentials: The current controller's credentials, whose host names and IP addresses are reused.
+        key: The TLS key to certify.
+        controller: The ID of the successor's controller.
+        now: The time of issue.
+    """
+    hosts = [
+        name
+        for name in dns_names_of(credentials.leaf)
+        if not is_permitted(name, [credentials.controller_name()])
+    ]
+    servers = ServerNames(hosts, ip_addresses_of(credentials.leaf))
+    leaf = ca.issue(key.public_key(), Kind.CONTROLLER, controller, now, servers=servers)
+    return (leaf, *ca.intermediates)

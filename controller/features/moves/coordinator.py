@@ -1,12 +1,12 @@
-"""The controller above both parents: it takes the steps of its moves, and copies what reaches their sources."""
+"""Coordinates moves at the controller upstream of both parents: advances their phases and copies the source's data."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
 
-from controller.features.moves.blockers import MAX_NAMED
-from controller.features.moves.slices import over_nodes
+from controller.features.moves.blockers import MAX_LISTED
+from controller.features.moves.slices import scan_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import summarize_names
@@ -23,12 +23,12 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import audit_pb2
 
-#: Seconds between two checks of a source whose events wait to take effect.
+#: Seconds between checks of a source domain that still has unapplied events.
 RETRY_S = 1.0
 
 
 class MoveCoordinator(Reconciler[int]):
-    """Each key is the `order_id` of a move that this controller coordinates."""
+    """Drives the moves that this controller coordinates. Queue keys are `order_id` values."""
 
     needs_recovery = True
 
@@ -37,12 +37,12 @@ class MoveCoordinator(Reconciler[int]):
         self._moves: dict[int, DomainMove] = {}
 
     def begin(self) -> None:
-        """Adds all moves."""
+        """Reloads and queues all moves."""
         self._moves = {move.order_id: move for move in moves.coordinated_moves(self.state)}
         self.queue.add_all(self._moves)
 
     def note(self, applied: AppliedCommit) -> None:
-        """Adds the moves of which a commit has a fact, or events of the source."""
+        """Queues all moves if a move record changed, and otherwise the moves whose source received events."""
         if applied.of(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
             self.begin()
         elif self._moves:
@@ -55,12 +55,16 @@ class MoveCoordinator(Reconciler[int]):
         if move is None:
             return None
         if moves.MovePhase(move.phase) in moves.COPYING_PHASES:
-            left = await over_nodes(
-                self.state, move.source, lambda scan, some: nodes_to_move(scan, move, some)
+            pending_nodes = await scan_nodes(
+                self.state, move.source, lambda scan, subjects: nodes_to_move(scan, move, subjects)
             )
-            if left:
+            if pending_nodes:
                 can_move = is_fully_processed(self.state, move.source)
-                return partial(self._move_nodes, move=move, left=left) if can_move else RETRY_S
+                return (
+                    partial(self._move_nodes, move=move, left=pending_nodes)
+                    if can_move
+                    else RETRY_S
+                )
         return partial(self._lead, move=move) if moves.has_pending_work(self.state, move) else None
 
     def _move_nodes(
@@ -83,29 +87,36 @@ class MoveCoordinator(Reconciler[int]):
                 proposal.write(*key, marks, principal=move.principal)
 
     def _lead(self, proposal: Proposal, move: DomainMove) -> None:
-        before = moves.reload_move(self.state, move)
-        if before.phase != move.phase:
-            return  # Its nodes were not looked at in this phase.
+        current_move = moves.reload_move(self.state, move)
+        if current_move.phase != move.phase:
+            return  # The phase changed after the nodes were scanned.
         is_done = moves.MovePhase(move.phase) is moves.MovePhase.DONE
-        late = declarations_to_copy(self.state, before) if is_done else []
-        if late:
-            # The copies have the coordinator's signature, so only this entry tells who has written for the successor.
-            writers = sorted({write.origin.controller for _, write in late})
+        late_writes = declarations_to_copy(self.state, current_move) if is_done else []
+        if late_writes:
+            # The coordinator signs the copies, so this audit entry is the only record of the original writers.
+            writers = sorted({write.origin.controller for _, write in late_writes})
             record = audit_pb2.AuditRecord(
                 action="move.late_writes_carried",
                 resource=f"domains/{move.successor}",
-                details={"source": move.source, "writers": summarize_names(writers, MAX_NAMED)},
+                details={"source": move.source, "writers": summarize_names(writers, MAX_LISTED)},
             )
             self.audit(proposal, move.ancestor, record)
-        if after := moves.coordinate(proposal, move):
-            if moves.MovePhase(after.phase) is moves.MovePhase.COPIED:
+        if updated_move := moves.coordinate(proposal, move):
+            if moves.MovePhase(updated_move.phase) is moves.MovePhase.COPIED:
                 self._exempt_revisions(proposal, move)
             record = audit_pb2.AuditRecord(
-                action=f"move.{moves.MovePhase(after.phase).name.lower()}",
+                action=f"move.{moves.MovePhase(updated_move.phase).name.lower()}",
                 resource=f"domains/{move.source}",
                 details={"parent": move.parent, "successor": move.successor},
             )
             if is_done:
-                ended = [each for each in before.open_writers if each not in after.open_writers]
-                record.action, record.details["writers"] = "move.writers_ended", ", ".join(ended)
+                closed_writers = [
+                    writer
+                    for writer in current_move.open_writers
+                    if writer not in updated_move.open_writers
+                ]
+                record.action, record.details["writers"] = (
+                    "move.writers_ended",
+                    ", ".join(closed_writers),
+                )
             self.audit(proposal, move.ancestor, record)

@@ -1,4 +1,4 @@
-"""Says what a move changes: the successor inherits from other domains, and some things are not copied."""
+"""Previews the effects of a move: changes in inherited resources, and data that is not copied."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from controller.features.moves.blockers import MAX_NAMED, lives_in
+from controller.features.moves.blockers import MAX_LISTED, is_placed_in
 from controller.fleet.desired.effective import (
     PolicyAtRevision,
     effective_state,
@@ -23,8 +23,8 @@ from souverix.formatting import counted
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2
 
-#: The resources that apply to the domains below theirs, by collection.
-_INHERITED = {
+#: Display names of the resource collections that subdomains inherit.
+_INHERITED_COLLECTIONS = {
     "policies": "policies",
     "bindings": "role bindings",
     "artifacts": "artifacts",
@@ -33,102 +33,132 @@ _INHERITED = {
     "tpm-manufacturers": "TPM manufacturers",
 }
 
-#: The fields of a domain's description that apply to the domains below it.
-_RULES = (
+#: The domain spec fields that subdomains inherit.
+_INHERITED_SPEC_FIELDS = (
     "drift_correction", "quarantine", "constraints", "freezes", "requires_approval", "restricted_data", "child_limits",
     "requires_hardware_keys",
 )  # fmt: skip
 
 
 class NodeChange(NamedTuple):
-    """A field of a node's desired state that other policies decide after the move."""
+    """A field of a node's desired state that the move changes, because different policies will apply."""
 
     node: str
     field: str
-    #: Both values, if they are short. Empty: they are documents.
+    #: The change as "old -> new" for string fields. Empty for other fields, such as configuration documents.
     values: str
 
 
-def released_policies(state: FederationState, move: DomainMove) -> list[str]:
-    """Returns the policies ("domain/id") that await approval in the source, if the move ends its requirement."""
-    kept = [*path_to(state, move.ancestor), move.source]
-    departed = [each for each in path_to(state, move.source) if each not in kept]
-    if not domains_requiring_approval(state, departed):
+def find_policies_released_by_move(state: FederationState, move: DomainMove) -> list[str]:
+    """Returns the unapproved policies ("domain/id") that would be released if the move lifts an approval
+    requirement.
+    """
+    retained_domains = [*path_to(state, move.ancestor), move.source]
+    former_ancestors = [
+        domain for domain in path_to(state, move.source) if domain not in retained_domains
+    ]
+    if not domains_requiring_approval(state, former_ancestors):
         return []
     return [
-        f"{each.owner}/{each.policy}"
-        for each in histories_on_path(state, move.source)
-        if each.owner in kept and each.awaits_approval
+        f"{history.owner}/{history.policy}"
+        for history in histories_on_path(state, move.source)
+        if history.owner in retained_domains and history.awaits_approval
     ]
 
 
-class NodeChanges:
-    """Compares the desired state of nodes below both parents."""
+class NodeChangePreview:
+    """Compares the desired state of nodes under the old and the new parent."""
 
     def __init__(self, state: FederationState, move: DomainMove) -> None:
         self._source = move.source
         self._before = policies_on_path(state, move.source)
-        own = [each for each in self._before if each.domain == move.source]
-        self._after: list[PolicyAtRevision] = [*policies_on_path(state, move.parent), *own]
+        source_policies = [policy for policy in self._before if policy.domain == move.source]
+        self._after: list[PolicyAtRevision] = [
+            *policies_on_path(state, move.parent),
+            *source_policies,
+        ]
 
     def of(self, facts: Facts, subjects: list[str]) -> Iterator[NodeChange]:
-        """Yields the changes of some nodes."""
+        """Yields the desired state fields that would change for the nodes in `subjects`."""
         for subject in subjects:
-            if not lives_in(facts, self._source, subject):
+            if not is_placed_in(facts, self._source, subject):
                 continue
             old, new = (
-                effective_state(facts, self._source, subject, along).desired
-                for along in (self._before, self._after)
+                effective_state(facts, self._source, subject, policies).desired
+                for policies in (self._before, self._after)
             )
             for field in dict.fromkeys((*list_declared_fields(old), *list_declared_fields(new))):
-                was, will = (getattr(field.holder_in(each), field.name) for each in (old, new))
-                if was != will:
-                    values = f"{was or 'none'} -> {will or 'none'}" if isinstance(was, str) else ""
+                old_value, new_value = (
+                    getattr(field.holder_in(desired), field.name) for desired in (old, new)
+                )
+                if old_value != new_value:
+                    values = (
+                        f"{old_value or 'none'} -> {new_value or 'none'}"
+                        if isinstance(old_value, str)
+                        else ""
+                    )
                     yield NodeChange(subject.partition("/")[2], str(field), values)
 
 
-def effects(
+def describe_effects(
     state: FederationState, move: DomainMove, changes: Iterable[NodeChange], now_ms: int
 ) -> Iterator[str]:
-    """Yields a sentence for each effect of a move that is not ordered yet."""
+    """Yields a message for each effect that a move would have.
+
+    Args:
+        state: The replicated state.
+        move: The move, which has not been started yet.
+        changes: The desired state changes of the source's nodes.
+        now_ms: The current time in milliseconds since the epoch, used to ignore expired join tokens.
+    """
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for node, field, values in changes:
         nodes[f"{field} changes ({values})" if values else f"{field} changes"].append(node)
     for change, ids in sorted(nodes.items()):
-        yield f"{change} for {counted(len(ids), 'node')}: {summarize_names(sorted(ids), MAX_NAMED)}"
+        yield f"{change} for {counted(len(ids), 'node')}: {summarize_names(sorted(ids), MAX_LISTED)}"
     if not nodes:
-        yield "the new parent's policies change the desired state of no node"
+        yield "the new parent's policies do not change the desired state of any node"
     table = state.authority
-    old, new = (table.path_of(move.source) or ())[:-1], table.path_of(move.parent) or ()
-    for path, other, verb in ((old, new, "no longer inherited"), (new, old, "newly inherited")):
-        for domain in (each for each in path if each not in other):
-            if declared := "; ".join(_inherited(state, domain)):
-                yield f"{verb} from {domain}: {declared}"
-    if count := _open_tokens(state, move.source, now_ms):
-        yield f"not copied: {counted(count, 'unused join token')}; make new ones for {move.successor}"
-    yield f"not copied: the history of {move.source}, with its audit log; it stays readable at {move.coordinator}"
+    old_path, new_path = (table.path_of(move.source) or ())[:-1], table.path_of(move.parent) or ()
+    for path, other_path, prefix in (
+        (old_path, new_path, "no longer inherited"),
+        (new_path, old_path, "newly inherited"),
+    ):
+        for domain in (ancestor for ancestor in path if ancestor not in other_path):
+            if resources := "; ".join(_describe_inherited(state, domain)):
+                yield f"{prefix} from {domain}: {resources}"
+    if count := _count_open_tokens(state, move.source, now_ms):
+        yield f"not copied: {counted(count, 'unused join token')}; create new tokens for {move.successor}"
+    yield f"not copied: the history and audit log of {move.source}, which remain readable at {move.coordinator}"
     if move.authority:
-        yield f"people with a certificate of {move.source} need one of {move.successor}"
+        yield f"users with a certificate issued by {move.source} need a new certificate from {move.successor}"
 
 
-def _inherited(state: FederationState, domain: str) -> Iterator[str]:
-    for collection, label in _INHERITED.items():
-        subjects = (s for s in state.subjects_of(domain, collection) if exists(state, domain, s))
+def _describe_inherited(state: FederationState, domain: str) -> Iterator[str]:
+    for collection, label in _INHERITED_COLLECTIONS.items():
+        subjects = (
+            name for name in state.subjects_of(domain, collection) if exists(state, domain, name)
+        )
         if ids := sorted(subject.partition("/")[2] for subject in subjects):
-            yield f"{label} {summarize_names(ids, MAX_NAMED)}"
+            yield f"{label} {summarize_names(ids, MAX_LISTED)}"
     subject = f"domains/{domain}"
     if SUPPLY_POLICY.read(state, domain, subject) is not None:
-        yield "its supply policy"
+        yield "supply policy"
     if ATTESTATION_POLICY.read(state, domain, subject) is not None:
-        yield "its attestation policy"
+        yield "attestation policy"
     spec = DOMAIN_SPEC.read(state, domain, subject)
-    if rules := [f.name for f, _ in (spec.ListFields() if spec else ()) if f.name in _RULES]:
-        yield f"its {', '.join(rules)}"
+    if rules := [
+        field.name
+        for field, _ in (spec.ListFields() if spec else ())
+        if field.name in _INHERITED_SPEC_FIELDS
+    ]:
+        yield f"settings {', '.join(rules)}"
 
 
-def _open_tokens(state: FederationState, domain: str, now_ms: int) -> int:
+def _count_open_tokens(state: FederationState, domain: str, now_ms: int) -> int:
     records = (
-        JOIN_TOKEN.read(state, domain, s) for s in state.subjects_of(domain, tokens.COLLECTION)
+        JOIN_TOKEN.read(state, domain, subject)
+        for subject in state.subjects_of(domain, tokens.COLLECTION)
     )
     return sum(
         tokens.state_at(record, now_ms) == enrollment_pb2.JOIN_TOKEN_STATE_OPEN

@@ -1,18 +1,23 @@
-"""Answers a move as its new parent, its source, its successor or a former parent."""
+"""Replies to a move's coordinator when this controller is the new parent, source, successor or a former ancestor."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from controller.features.moves.blockers import arrivals, blockers, left_behind, unable_to_follow
+from controller.features.moves.blockers import (
+    find_incoming_move_blockers,
+    find_move_blockers,
+    find_stranded_nodes,
+    format_stranded_nodes,
+)
 from controller.features.moves.certificates import (
     certify_successor,
-    controller_chain,
-    successor_authority,
+    issue_controller_chain,
+    open_successor_ca,
 )
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
-from controller.features.moves.slices import over_nodes
+from controller.features.moves.slices import scan_nodes
 from controller.fleet import recovery
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
@@ -37,18 +42,18 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import dns_name_of
 from souverix.trust.keys import new_tls_key
 
-#: Seconds between two tries of a step that has a problem.
+#: Seconds between retries of a blocked step.
 RETRY_S = 2.0
 
-#: The aspects that begin work which a move would lose.
-_WORK = (COMMAND, JOB, NODE_ASSIGNMENT)
+#: Aspects whose writes start work that a move would lose.
+_WORK_ASPECTS = (COMMAND, JOB, NODE_ASSIGNMENT)
 
-#: Drafts an answer.
-Answer = Callable[[Proposal], None]
+#: A callback that adds a reply to a proposal.
+ReplyWriter = Callable[[Proposal], None]
 
 
-class MoveReplies(Reconciler[tuple[str, int]]):
-    """Each key is the coordinator and the `order_id` of a move."""
+class MoveResponder(Reconciler[tuple[str, int]]):
+    """Performs this controller's steps in each move. Queue keys are (coordinator, `order_id`) pairs."""
 
     needs_recovery = True
 
@@ -56,53 +61,64 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         super().__init__(replica)
         self._issuer = issuer
         self._domain = replica.config.controller.domain
-        #: By phase: the field of the move that names the domain whose controller is asked, and its step.
-        self._steps: dict[int, tuple[str, Callable[[DomainMove], Awaitable[Answer]]]] = {
+        #: For each phase, the move field that identifies the domain that must reply, and the handler that prepares the
+        #: reply.
+        self._steps: dict[int, tuple[str, Callable[[DomainMove], Awaitable[ReplyWriter]]]] = {
             MovePhase.ORDERED: ("parent", self._offer),
             MovePhase.OFFERED: ("source", self._close),
             MovePhase.COPIED: ("successor", self._serve),
         }
 
     def begin(self) -> None:
-        """Adds all moves."""
+        """Queues all moves."""
         self.queue.add_all((move.coordinator, move.order_id) for move in known_moves(self.state))
 
     def note(self, applied: AppliedCommit) -> None:
-        """Adds all moves if one has changed."""
+        """Queues all moves if a move or retirement record changed."""
         if applied.of(DOMAIN_MOVE, RETIREMENT):
             self.begin()
 
     async def reconcile(self, key: tuple[str, int]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         move = next(
-            (m for m in known_moves(self.state) if (m.coordinator, m.order_id) == key), None
+            (
+                candidate
+                for candidate in known_moves(self.state)
+                if (candidate.coordinator, candidate.order_id) == key
+            ),
+            None,
         )
         if move is not None and moves.must_report_cutoff(self.state, move, self._domain):
             return partial(moves.report_cutoff, move=move)
         if move is None or move.phase not in self._steps:
             return None
-        asked, step = self._steps[move.phase]
-        given = read_reply(self.state, move, self._domain)
-        is_answered = given.WhichOneof("answer") not in (None, "problem")
-        if getattr(move, asked) != self._domain or is_answered:
+        role_field, step = self._steps[move.phase]
+        existing_reply = read_reply(self.state, move, self._domain)
+        is_answered = existing_reply.WhichOneof("answer") not in (None, "problem")
+        if getattr(move, role_field) != self._domain or is_answered:
             return None
         try:
             return await step(move)
         except (WrongState, CaUnavailable, TrustError) as error:
             problem = str(error)[:MAX_TEXT_CHARACTERS]
-            # What follows the colon may change with each try.
-            if problem.partition(":")[0] == given.problem.partition(":")[0]:
+            # Ignore the details after the colon, which may differ on every attempt.
+            if problem.partition(":")[0] == existing_reply.problem.partition(":")[0]:
                 return RETRY_S
             return partial(moves.write_reply, move=move, answer=MoveReply(problem=problem))
 
-    async def _offer(self, move: DomainMove) -> Answer:
-        """Raises `WrongState`, `CaUnavailable`, `TrustError`."""
+    async def _offer(self, move: DomainMove) -> ReplyWriter:
+        """As the new parent, accepts the successor and offers it addresses and a CA certificate.
+
+        Raises `WrongState`, `CaUnavailable` or `TrustError`.
+        """
         recovery.require_not_recovering(self.state, self.replica.identity, "admit controllers")
-        if taken := successor_id_conflict_reason(self.state, move):
-            raise WrongState(f"{taken}: cancel the move, and choose another id")
+        if reason := successor_id_conflict_reason(self.state, move):
+            raise WrongState(f"{reason}; cancel the move and choose another ID")
         addresses = (await ReplicaDirectory(self.replica).addresses()).controllers
         if not addresses:
-            raise WrongState("it does not know by which address others reach it: set listen.host")
+            raise WrongState(
+                "it has no address to advertise to other controllers (set listen.host)"
+            )
         offer = ParentOffer(controller=self.me, addresses=addresses)
         if self.replica.credentials is not None:
             issuer = self._required_issuer()
@@ -111,10 +127,11 @@ class MoveReplies(Reconciler[tuple[str, int]]):
             )
         return partial(moves.write_reply, move=move, answer=MoveReply(offer=offer))
 
-    async def _close(self, move: DomainMove) -> Answer:
-        """Tries everything that the successor will need, because there is no way back later.
+    async def _close(self, move: DomainMove) -> ReplyWriter:
+        """As the source, verifies that the successor will be able to run, and then closes the domain to writes.
 
-        Raises `WrongState`, `CaUnavailable`, `TrustError`.
+        The checks come first because the following phases cannot be rolled back. Raises `WrongState`, `CaUnavailable`
+        or `TrustError`.
         """
         for blocker in self._blockers(move, self.replica.steady_clock.now_ms()):
             raise WrongState(blocker)
@@ -127,46 +144,70 @@ class MoveReplies(Reconciler[tuple[str, int]]):
             raise WrongState(f"it cannot reach {move.offer.controller}: {error}") from error
 
         def close(proposal: Proposal) -> None:
-            # The state does not show what earlier requests of this commit have begun.
-            drafted = {write.aspect for _, write in proposal.drafts_since(PROPOSAL_START)}
-            is_clear = drafted.isdisjoint(_WORK) and not self._blockers(move, proposal.wall_ms)
+            # The committed state does not include work started by earlier requests in the same proposal.
+            proposed_aspects = {write.aspect for _, write in proposal.drafts_since(PROPOSAL_START)}
+            is_unblocked = proposed_aspects.isdisjoint(_WORK_ASPECTS) and not self._blockers(
+                move, proposal.wall_ms
+            )
             if (
-                is_clear
+                is_unblocked
                 and MovePhase(moves.reload_move(self.state, move).phase) == MovePhase.OFFERED
             ):
                 moves.close_source(proposal, move, self.replica.signer.public_key)
 
         return close
 
-    async def _tls_of_successor(self, move: DomainMove, own: Credentials) -> ClientTls:
-        """Returns how the successor's controller would dial the new parent. Raises like `_close`."""
+    async def _tls_of_successor(self, move: DomainMove, credentials: Credentials) -> ClientTls:
+        """Builds the TLS configuration that the successor would use to connect to the new parent.
+
+        Raises `WrongState`, `CaUnavailable` or `TrustError`.
+        """
         issuer = self._required_issuer()
         if not self.replica.config.listen.enrollment_address:
-            raise WrongState("its nodes need an enrollment listener: set listen.enrollment_address")
-        unable = await over_nodes(
-            self.state, move.source, lambda scan, some: unable_to_follow(scan, move.source, some)
+            raise WrongState(
+                "its nodes need an enrollment listener (set listen.enrollment_address)"
+            )
+        stranded_nodes = await scan_nodes(
+            self.state,
+            move.source,
+            lambda scan, subjects: find_stranded_nodes(scan, move.source, subjects),
         )
-        if unable:
-            raise WrongState(left_behind(unable))
+        if stranded_nodes:
+            raise WrongState(format_stranded_nodes(stranded_nodes))
         key, now = new_tls_key(), issuer.now()
-        authority = successor_authority(issuer.authority(), own, move, now)
+        ca = open_successor_ca(issuer.authority(), credentials, move, now)
         chain = await issuer.sign(
-            controller_chain, authority, own, key, controller_id_for_domain(move.successor), now
+            issue_controller_chain,
+            ca,
+            credentials,
+            key,
+            controller_id_for_domain(move.successor),
+            now,
         )
-        name = dns_name_of(authority.path[:-1], own.identity.trust_domain)
-        return ClientTls.of(Credentials(key, chain, own.roots), name)
+        name = dns_name_of(ca.path[:-1], credentials.identity.trust_domain)
+        return ClientTls.of(Credentials(key, chain, credentials.roots), name)
 
-    async def _serve(self, move: DomainMove) -> Answer:
-        """A successor writes nothing until it has all copies (`federation.state.moves.pause_reason`)."""
+    async def _serve(self, move: DomainMove) -> ReplyWriter:
+        """As the successor, reports that it is serving.
+
+        The reply also proves that all copied data has arrived, because a successor cannot write until then (see
+        `federation.state.moves.pause_reason`).
+        """
         return partial(moves.write_reply, move=move, answer=MoveReply(serves={}))
 
     def _blockers(self, move: DomainMove, now_ms: int) -> list[str]:
-        reader = self.state.authority.domain_served_by(move.coordinator) or move.ancestor
-        found = blockers(self.state, move.source, move.ancestor, reader, now_ms)
-        return [*found, *arrivals(self.state, move.source)]
+        coordinator_domain = (
+            self.state.authority.domain_served_by(move.coordinator) or move.ancestor
+        )
+        source_blockers = find_move_blockers(
+            self.state, move.source, move.ancestor, coordinator_domain, now_ms
+        )
+        return [*source_blockers, *find_incoming_move_blockers(self.state, move.source)]
 
     def _required_issuer(self) -> Issuer:
-        """Raises `WrongState` if this controller holds no authority."""
+        """Returns the certificate issuer. Raises `WrongState` if this controller has no CA."""
         if self._issuer is None:
-            raise WrongState(f"it holds no certificate authority of {self._domain}: add [ca]")
+            raise WrongState(
+                f"it has no CA for {self._domain} (add a [ca] section to its configuration file)"
+            )
         return self._issuer

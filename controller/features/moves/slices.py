@@ -1,4 +1,4 @@
-"""Reads all nodes of a domain without holding up the event loop."""
+"""Scans all nodes of a domain without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from federation.state.state import FederationState
 
 T = TypeVar("T")
 
-#: Nodes that are read before other tasks may run: some tens of milliseconds.
+#: Number of nodes to read before yielding to the event loop (tens of milliseconds of work).
 NODES_PER_SLICE = 100
 
 
-async def over_nodes(
+async def scan_nodes(
     state: FederationState, domain: str, find: Callable[[StateScan, list[str]], Iterable[T]]
 ) -> list[T]:
-    """Returns what `find` makes of all nodes that were ever in a domain. It gets their subjects in slices."""
-    subjects, found = list(state.subjects_of(domain, "nodes")), list[T]()
+    """Calls `find` on batches of a domain's current and former node subjects, and returns the combined results."""
+    subjects, results = list(state.subjects_of(domain, "nodes")), list[T]()
     for start in range(0, len(subjects), NODES_PER_SLICE):
-        some = subjects[start : start + NODES_PER_SLICE]
-        found += find(StateScan(state, some), some)
+        batch = subjects[start : start + NODES_PER_SLICE]
+        results += find(StateScan(state, batch), batch)
         await asyncio.sleep(0)
-    return found
+    return results

@@ -1,8 +1,8 @@
-"""Makes a replica of a moved domain one of its successor. Each replica does this by itself, when its log says so.
+"""Converts a replica of a moved domain into a replica of its successor.
 
-The successor begins with an empty log, and keeps the keys, blobs and payloads. The switch has two parts, so that a
-crash can interrupt it anywhere. While the replica runs, it prepares the new files in `data_dir/moving`. Once it has
-stopped, `complete_switch` puts them in place.
+Each replica switches independently, when its event log shows that the data has been copied. The successor starts with
+an empty log, and keeps the keys, blobs and payloads. To be crash-safe, the switch has two stages. The running replica
+first stages the new files in `data_dir/moving`. After it has stopped, `complete_switch` moves them into place.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from controller.config.moved import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.features.moves.certificates import controller_chain, successor_authority
+from controller.features.moves.certificates import issue_controller_chain, open_successor_ca
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.fleet.trust import trust_key
 from controller.pki.issuing import Issuer
@@ -35,26 +35,28 @@ from souverix.trust.moves import sign_notice
 
 _log = logging.getLogger(__name__)
 
-#: The directories in `data_dir` for the prepared files, and for those of former domains.
-PREPARED = "moving"
-FORMER = "former"
+#: Subdirectories of `data_dir` for the staged files, and for the files of former domains.
+STAGING_DIRECTORY = "moving"
+FORMER_DIRECTORY = "former"
 
-#: The files in `data_dir` that belong to one log. A log in etcd stays under its prefix, and the archive ignores the
-#: segments of other logs.
+#: The files in `data_dir` that are specific to one event log. An etcd log stays under its own key prefix, and the
+#: archive ignores segments of other logs, so neither needs to be moved.
 LOG_FILES = (
     "log.sqlite*", "store.sqlite*", "sboms.sqlite*", "witness.json", "incarnation.json", "bundles",
 )  # fmt: skip
 
-#: Seconds until a switch that has failed is tried again.
+#: Seconds before a failed switch is retried.
 RETRY_S = 5.0
 
 
-class Moved(Exception):
-    """This replica must stop, and start again with the settings that `complete_switch` returns."""
+class DomainMoved(Exception):
+    """Signals that this replica must restart with the configuration returned by `complete_switch`."""
 
 
-class Switch:
-    """Follows the moves that are copied: gives each successor the content of its source, and prepares the switch."""
+class SuccessorSwitch:
+    """Shares each moved domain's blobs with its successor, and stages the switch if this replica's own domain has
+    moved.
+    """
 
     def __init__(self, replica: Replica, issuer: Issuer | None, blobs: BlobStore) -> None:
         self._replica = replica
@@ -63,85 +65,99 @@ class Switch:
         self._shared: set[str] = set()
 
     async def run(self) -> None:
-        """Runs until cancelled. Raises `Moved`."""
+        """Watches moves until cancelled. Raises `DomainMoved` when this replica must restart as the successor."""
         await self._replica.replayed()
         changed = asyncio.Event()
 
-        def note(applied: AppliedCommit) -> None:
+        def on_commit(applied: AppliedCommit) -> None:
             if applied.of(DOMAIN_MOVE):
                 changed.set()
 
-        with self._replica.changes.listen(note):
+        with self._replica.changes.listen(on_commit):
             while True:
                 changed.clear()
                 try:
                     await self._follow()
                 except (OSError, TrustError, CaUnavailable, ConfigError) as error:
-                    _log.error("failed to follow a move", extra={"error": str(error)})
+                    _log.error("failed to apply a domain move", extra={"error": str(error)})
                     await asyncio.sleep(RETRY_S)
                 else:
                     await changed.wait()
 
     async def _follow(self) -> None:
         state = self._replica.state
-        own = find_outgoing_move(state, self._replica.config.controller.domain)
+        outgoing_move = find_outgoing_move(state, self._replica.config.controller.domain)
         for move in known_moves(state):
             is_known = state.authority.path_of(move.source) is not None
             if move.phase in COPIED_PHASES and is_known and move.successor not in self._shared:
                 for owners in (self._owners.reported, self._owners.uploaded):
-                    owned = [each for each in await owners.all() if each.domain == move.source]
-                    await asyncio.wrap_future(owners.share(owned, move.successor))
+                    source_entries = [
+                        entry for entry in await owners.all() if entry.domain == move.source
+                    ]
+                    await asyncio.wrap_future(owners.share(source_entries, move.successor))
                 self._shared.add(move.successor)
-        if own is not None and own.phase in COPIED_PHASES:
-            trust = trust_key(own.source).read(state) or CertificateAuthority()
-            await asyncio.to_thread(self._prepare, own, trust)
-            _log.info("restarting as the successor", extra={"successor": own.successor})
-            raise Moved
+        if outgoing_move is not None and outgoing_move.phase in COPIED_PHASES:
+            trust = trust_key(outgoing_move.source).read(state) or CertificateAuthority()
+            await asyncio.to_thread(self._prepare, outgoing_move, trust)
+            _log.info(
+                "restarting as the successor domain's controller",
+                extra={"successor": outgoing_move.successor},
+            )
+            raise DomainMoved
 
     def _prepare(self, move: DomainMove, trust: CertificateAuthority) -> None:
-        """Writes the successor's files. The list of moves comes last: with it, they are complete."""
+        """Stages the successor's files. The move list is written last and marks the staging as complete."""
         replica, controller = self._replica, controller_id_for_domain(move.successor)
         data_dir = replica.config.controller.data_dir
-        shutil.rmtree(data_dir / PREPARED, ignore_errors=True)
-        make_private_directory(data_dir / PREPARED)
+        shutil.rmtree(data_dir / STAGING_DIRECTORY, ignore_errors=True)
+        make_private_directory(data_dir / STAGING_DIRECTORY)
         offer = move.offer
-        past = PastMove(
+        move_record = PastMove(
             move.source, move.successor, controller, offer.controller, [*offer.addresses]
         )
         if self._issuer is not None and replica.credentials is not None:
-            own, former, now = (
+            credentials, source_ca, now = (
                 replica.credentials.current,
                 self._issuer.authority(),
                 self._issuer.now(),
             )
-            authority, key = successor_authority(former, own, move, now), new_tls_key()
-            store, shared = KeyStore(data_dir / PREPARED), replica.keys.store.shared
-            changed = shared.changed(replica.signer.current, {CA_ENTRY: ca_to_pem(authority)})
-            # The same version at all replicas: one that switches late must not replace the keys of the others.
-            store.replace(replace(changed, version=shared.version + 1))
+            ca, key = open_successor_ca(source_ca, credentials, move, now), new_tls_key()
+            store, shared_keys = KeyStore(data_dir / STAGING_DIRECTORY), replica.keys.store.shared
+            new_keys = shared_keys.changed(replica.signer.current, {CA_ENTRY: ca_to_pem(ca)})
+            # All replicas use the same version, so that a replica that switches late does not overwrite the others'
+            # keys.
+            store.replace(replace(new_keys, version=shared_keys.version + 1))
             store.write_identity(
-                to_pem(key), controller_chain(authority, own, key, controller, now)
+                to_pem(key), issue_controller_chain(ca, credentials, key, controller, now)
             )
-            store.write_roots(own.roots)
-            notice = sign_notice(former, authority.path).SerializeToString()
-            past = replace(past, notice=notice.hex(), trust=trust.SerializeToString().hex())
-        write_durably(data_dir / PREPARED / FILE_NAME, encode_moves([*read_moves(data_dir), past]))
+            store.write_roots(credentials.roots)
+            notice = sign_notice(source_ca, ca.path).SerializeToString()
+            move_record = replace(
+                move_record, notice=notice.hex(), trust=trust.SerializeToString().hex()
+            )
+        write_durably(
+            data_dir / STAGING_DIRECTORY / FILE_NAME,
+            encode_moves([*read_moves(data_dir), move_record]),
+        )
 
 
 def complete_switch(config: ControllerConfig) -> ControllerConfig:
-    """Completes a prepared switch, if there is one, and returns the settings after it. The replica must not run.
+    """Completes a staged switch, if there is one, and returns the resulting configuration.
 
-    Each step can be repeated. Blocks. Raises `OSError`, `ConfigError`.
+    The replica must be stopped. Every step is idempotent. Blocks on disk I/O, and raises `OSError` or `ConfigError`.
     """
     data_dir = config.controller.data_dir
-    prepared = data_dir / PREPARED
-    if not (moves := read_moves(prepared)):
+    staging_dir = data_dir / STAGING_DIRECTORY
+    if not (moves := read_moves(staging_dir)):
         return config
-    former, keys = data_dir / FORMER / moves[-1].source, KeyStore(data_dir).directory
-    _move_files([path for name in LOG_FILES for path in data_dir.glob(name)], former)
-    _move_files(list((prepared / keys.name).glob("*")), keys)
-    _move_files([prepared / FILE_NAME], data_dir)
-    shutil.rmtree(prepared)
+    former_dir, keys_dir = (
+        data_dir / FORMER_DIRECTORY / moves[-1].source,
+        KeyStore(data_dir).directory,
+    )
+    _move_files([path for name in LOG_FILES for path in data_dir.glob(name)], former_dir)
+    _move_files(list((staging_dir / keys_dir.name).glob("*")), keys_dir)
+    _move_files([staging_dir / FILE_NAME], data_dir)
+    shutil.rmtree(staging_dir)
     return apply_moves(config)
 
 
@@ -150,5 +166,5 @@ def _move_files(paths: list[Path], directory: Path) -> None:
         make_private_directory(directory)
         for path in paths:
             path.replace(directory / path.name)
-        for changed in (directory, directory.parent, paths[0].parent):
-            sync_directory(changed)
+        for changed_dir in (directory, directory.parent, paths[0].parent):
+            sync_directory(changed_dir)

@@ -11,14 +11,14 @@ from controller.features.nodes.lifecycle import NodeLifecycle
 from controller.features.nodes.reads import NodeReads
 from controller.features.nodes.reconnects import Reconnects
 from controller.features.nodes.writes import NodeWrites
-from controller.features.nodes.writes_after_moves import WritesAfterMoves
+from controller.features.nodes.writes_after_moves import LateWriteReconciler
 from controller.rpc.blobs import BlobDownloads
 from controller.rpc.host import Host
 from souverix.v1 import node_pb2
 
 
 def install(host: Host) -> None:
-    """Serves nodes, and carries late writes over to the domain that a node has moved to."""
+    """Registers NodeService, and the reconciler that copies late writes to a moved node's new domain."""
     replica = host.replica
     host.serve(
         node_pb2,
@@ -33,4 +33,4 @@ def install(host: Host) -> None:
         BlobDownloads(replica, host.blobs),
         Reconnects(replica, host.node_links.link_manager),
     )
-    host.run_on_leader(WritesAfterMoves(replica))
+    host.run_on_leader(LateWriteReconciler(replica))

@@ -1,4 +1,4 @@
-"""Makes the BASIC view of nodes from the columns. It reads no facts, so it is several times as fast as whole nodes."""
+"""Builds the BASIC node view from the read model's columns, which is several times faster than composing full nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from controller.readmodel.column_types import NEVER
 from controller.readmodel.node_summary import NodeSummary
 from souverix.v1 import node_pb2
 
-#: The fields of the view. node.proto lists them too, for `NODE_VIEW_BASIC`. It also has the reported versions.
+#: The fields of the BASIC view, apart from the reported component versions. Keep in sync with `NODE_VIEW_BASIC` in
+#: node.proto.
 BASIC_FIELDS = FieldMask(
     paths=[
         *("name", "id", "domain", "as_of_time", "unconfirmed", "conflicted_aspects"),
@@ -37,8 +38,8 @@ BASIC_FIELDS = FieldMask(
 )
 
 
-def keep_basic(node: node_pb2.Node) -> None:
-    """Reduces a listed node to the BASIC view."""
+def reduce_to_basic_view(node: node_pb2.Node) -> None:
+    """Reduces a node to the BASIC view, in place."""
     versions = reported_versions(node.spec.component_type, node.actual_state)
     apply_read_mask_in_place(BASIC_FIELDS, node)
     _fill_reported_versions(node.actual_state, versions)
@@ -52,10 +53,17 @@ def _fill_reported_versions(actual: node_pb2.ActualState, versions: ByComponent)
             actual.components.add(name=name, version=version)
 
 
-def fill_basic(
+def fill_basic_view(
     node: node_pb2.Node, node_id: str, summary: NodeSummary, freshness: Freshness
 ) -> None:
-    """Fills an empty message with `BASIC_FIELDS`. The summary must be up to date, and the node without conflicts."""
+    """Fills in a node's `BASIC_FIELDS` from its read model summary.
+
+    Args:
+        node: The empty message to fill.
+        node_id: The ID of the node, which must have no conflicts.
+        summary: The node's summary, which must be up to date.
+        freshness: How current this controller's data about each domain is.
+    """
     node.name, node.id, node.domain = f"nodes/{node_id}", node_id, summary.domain
     node.unconfirmed = summary.unconfirmed
     if (as_of_ms := freshness.as_of_ms(summary.domain)) is not None:

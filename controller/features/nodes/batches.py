@@ -1,11 +1,10 @@
-"""Batches of node writes. Each item succeeds or fails separately.
+"""Batched node writes, in which each item succeeds or fails independently.
 
-Items of one domain are decided in one submission. So a batch of 500 items costs one
-commit, one signed checkpoint per stream and one audit event. Items of a domain with another master-of-record are
-forwarded together.
+Items in the same domain are submitted together, so a batch of 500 items costs one commit, one signed checkpoint per
+stream and one audit event. If the domain has another master-of-record, its items are forwarded together.
 
-Each item has its own idempotency key, made from the batch's request_id and the node's id. The key stays valid however a
-repeated batch is grouped or forwarded.
+Each item has its own idempotency key, derived from the batch's request ID and the node ID. The key stays the same
+regardless of how a retried batch is grouped or forwarded.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import create_response, method_for_request
 from controller.errors.exceptions import ForwardedStatus, ServiceError, partial_write
 from controller.errors.status import error_to_status
-from controller.features.nodes.writes import NodeWrite, creation_of, update_of
+from controller.features.nodes.writes import NodeWrite, prepare_create, prepare_update
 from controller.fleet.facts import Facts
 from controller.fleet.twin.node import node_etag
 from controller.replica.retrying_commits import split_submissions
@@ -42,15 +41,15 @@ from souverix.v1 import node_pb2, receipt_pb2
 #: Maximum number of items in one batch.
 MAX_ITEMS = 500
 
-#: Maximum bytes of items in one submission. With the overhead of each event, this is less than one event of maximum
-#: size takes in a commit, so other writes fit beside it.
+#: Maximum total size of the items in one submission. Even with per-event overhead this is less than the maximum event
+#: size, which leaves space for other writes in the same commit.
 MAX_SUBMISSION_BYTES = 128 * 1024
 
-#: The items that this controller has refused, each after its error.
-_Refusals = list[tuple[FederationError, Any]]
+#: (error, item) pairs for the items that this controller rejected.
+_Rejections = list[tuple[FederationError, Any]]
 
 
-class _Item(NamedTuple):
+class _BatchItem(NamedTuple):
     """One item of a batch, with its result."""
 
     change: NodeWrite
@@ -58,7 +57,7 @@ class _Item(NamedTuple):
 
 
 class NodeBatches(ServicePart):
-    """The batch writes of one replica."""
+    """Implements BatchCreateNodes and BatchUpdateNodes."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host.replica)
@@ -67,71 +66,78 @@ class NodeBatches(ServicePart):
     async def batch_create_nodes(
         self, request: node_pb2.BatchCreateNodesRequest, caller: Caller
     ) -> node_pb2.BatchCreateNodesResponse:
-        """Registers many nodes."""
+        """Creates multiple nodes."""
 
-        def read(number: int, item: Any) -> NodeWrite:
-            return creation_of(self._replica, item, caller, request.request_id, number)
+        def prepare(index: int, item: Any) -> NodeWrite:
+            return prepare_create(self._replica, item, caller, request.request_id, index)
 
-        return await self._run(request, caller, read)
+        return await self._run(request, caller, prepare)
 
     async def batch_update_nodes(
         self, request: node_pb2.BatchUpdateNodesRequest, caller: Caller
     ) -> node_pb2.BatchUpdateNodesResponse:
-        """Changes the descriptions and the desired states of many nodes."""
+        """Updates the specs and desired states of multiple nodes."""
 
-        def read(number: int, item: Any) -> NodeWrite:
-            return update_of(self._replica, item, caller)
+        def prepare(index: int, item: Any) -> NodeWrite:
+            return prepare_update(self._replica, item, caller)
 
-        return await self._run(request, caller, read)
+        return await self._run(request, caller, prepare)
 
     async def _run(
-        self, request: Any, caller: Caller, read: Callable[[int, Any], NodeWrite]
+        self, request: Any, caller: Caller, prepare: Callable[[int, Any], NodeWrite]
     ) -> Any:
         if not 1 <= len(request.items) <= MAX_ITEMS:
             raise InvalidField(
-                "items", f"holds {len(request.items)} items; a batch has 1 to {MAX_ITEMS}"
+                "items", f"must contain 1 to {MAX_ITEMS} entries, got {len(request.items)}"
             )
         reply = create_response(request)
-        groups: dict[str, list[_Item]] = {}
-        refusals: _Refusals = []
-        first_of: dict[str, int] = {}
-        for number, message in enumerate(request.items):
+        groups: dict[str, list[_BatchItem]] = {}
+        rejections: _Rejections = []
+        index_by_subject: dict[str, int] = {}
+        for index, message in enumerate(request.items):
             result = reply.results.add()
             try:
                 _check_item(message)
-                change = read(number, message)
+                change = prepare(index, message)
             except FederationError as error:
-                result.status.CopyFrom(status_of_item(error))
-                refusals.append((error, message))
+                result.status.CopyFrom(to_item_status(error))
+                rejections.append((error, message))
                 continue
-            first = first_of.setdefault(change.subject, number)
-            if first != number:
+            first_index = index_by_subject.setdefault(change.subject, index)
+            if first_index != index:
                 raise InvalidWrite(
-                    f"items[{first}] and items[{number}] both name {change.subject}; a node may be named once in a "
-                    "batch",
-                    field=f"items[{number}]",
+                    f"items[{first_index}] and items[{index}] both refer to {change.subject}; a node may "
+                    "appear only once in a batch",
+                    field=f"items[{index}]",
                 )
-            groups.setdefault(change.domain, []).append(_Item(change, result))
-        parts = [
-            part
+            groups.setdefault(change.domain, []).append(_BatchItem(change, result))
+        submissions = [
+            submission
             for group in groups.values()
-            for part in split_submissions(
+            for submission in split_submissions(
                 group, lambda item: item.change.request.ByteSize(), MAX_SUBMISSION_BYTES
             )
         ]
         self._replica.require_leader()  # A standby rejects the whole batch.
-        is_atomic = len(parts) == 1 or request.validate_only
+        is_atomic = len(submissions) == 1 or request.validate_only
         with nullcontext() if is_atomic else partial_write("the batch"):
-            await asyncio.gather(*(self._submit(request, caller, part, refusals) for part in parts))
+            await asyncio.gather(
+                *(
+                    self._submit(request, caller, submission, rejections)
+                    for submission in submissions
+                )
+            )
         if not request.validate_only:
             method = method_for_request(request)
-            await asyncio.gather(*(self._note_refusal(method, caller, *each) for each in refusals))
+            await asyncio.gather(
+                *(self._note_refusal(method, caller, *rejection) for rejection in rejections)
+            )
         return reply
 
     async def _submit(
-        self, batch: Any, caller: Caller, items: list[_Item], refusals: _Refusals
+        self, batch: Any, caller: Caller, items: list[_BatchItem], rejections: _Rejections
     ) -> None:
-        """Writes items of one domain, fills their results, and adds to `refusals`."""
+        """Writes items that belong to one domain, fills in their results, and appends rejected items to `rejections`."""
         domain = items[0].change.domain
         request = batch
         if len(items) < len(batch.items):
@@ -142,38 +148,38 @@ class NodeBatches(ServicePart):
                 durable_at=batch.durable_at,
             )
         method = method_for_request(request)
-        refused: dict[str, FederationError] = {}
-        repeated: dict[str, str] = {}
+        errors: dict[str, FederationError] = {}
+        retried_ids: dict[str, str] = {}
 
         def decide(context: WriteContext) -> None:
-            # The journal may decide again, on another proposal.
-            refused.clear()
-            repeated.clear()
+            # The journal may call this function again with a new proposal.
+            errors.clear()
+            retried_ids.clear()
             for change, _ in items:
                 mark = context.proposal.mark()
                 try:
                     if not batch.request_id:
                         _decide_item(change, context)
                         continue
-                    id_ = item_request_id(batch.request_id, change.subject.partition("/")[2])
+                    request_id = item_request_id(batch.request_id, change.subject.partition("/")[2])
                     digest = request_digest(method, change.request)
-                    earlier = context.proposal.earlier_request(context.principal, id_)
-                    if earlier is None:
+                    earlier_digest = context.proposal.earlier_request(context.principal, request_id)
+                    if earlier_digest is None:
                         _decide_item(
-                            change, context._replace(request_id=id_, request_digest=digest)
+                            change, context._replace(request_id=request_id, request_digest=digest)
                         )
                     else:
-                        require_same_request(earlier, batch.request_id, digest)
-                        repeated[change.subject] = id_
+                        require_same_request(earlier_digest, batch.request_id, digest)
+                        retried_ids[change.subject] = request_id
                 except FederationError as error:
                     context.proposal.revert(mark)
-                    refused[change.subject] = error
+                    errors[change.subject] = error
 
-        def show(facts: Facts, reply: Any) -> None:
+        def fill_reply(facts: Facts, reply: Any) -> None:
             for change, _ in items:
                 result = reply.results.add(name=change.subject)
-                if change.subject in refused:
-                    result.status.CopyFrom(status_of_item(refused[change.subject]))
+                if change.subject in errors:
+                    result.status.CopyFrom(to_item_status(errors[change.subject]))
                 else:
                     result.status.SetInParent()
                     result.etag = node_etag(facts, domain, change.subject)
@@ -189,25 +195,25 @@ class NodeBatches(ServicePart):
                 if len(items) == 1
                 else f"domains/{domain}/nodes ({len(items)} items)",
                 decide,
-                show,
+                fill_reply,
             )
         except (FederationError, ServiceError, ForwardedStatus) as error:
             for change, result in items:
-                result.status.CopyFrom(status_of_item(error))
+                result.status.CopyFrom(to_item_status(error))
                 result.name = change.subject
                 if isinstance(error, FederationError):
-                    refusals.append((error, change.request))
+                    rejections.append((error, change.request))
             return
         for (change, result), item_result in zip(items, reply.results, strict=True):
             result.CopyFrom(item_result)
-            if change.subject in refused:
+            if change.subject in errors:
                 result.ClearField("receipt")
-                refusals.append((refused[change.subject], change.request))
-            elif change.subject in repeated:
-                result.receipt.CopyFrom(self._earlier_receipt(caller, repeated[change.subject]))
+                rejections.append((errors[change.subject], change.request))
+            elif change.subject in retried_ids:
+                result.receipt.CopyFrom(self._earlier_receipt(caller, retried_ids[change.subject]))
 
     def _earlier_receipt(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
-        """Returns the receipt of an item that an earlier batch with the same request_id wrote."""
+        """Returns the receipt for an item that was already written by an earlier batch with the same request ID."""
         state = self._replica.state
         outcome = state.requests.get((caller.principal, request_id))
         receipt = receipt_pb2.WriteReceipt(repeated_request=True)
@@ -227,15 +233,15 @@ def _decide_item(change: NodeWrite, context: WriteContext) -> None:
 
 
 def _check_item(item: Any) -> None:
-    """Raises `InvalidWrite` if an item has an invalid enum, or sets a field that only counts for the whole batch."""
+    """Raises `InvalidWrite` if an item has an invalid enum value or sets a batch-level field."""
     check_enums(item)
     for field in ("validate_only", "request_id", "durable_at"):
         if getattr(item, field):
-            raise InvalidField(field, "is set in an item; set it in the batch, for all items")
+            raise InvalidField(field, "cannot be set on an item; set it on the batch instead")
 
 
-def status_of_item(error: BaseException) -> node_pb2.ItemStatus:
-    """Returns the status that a separate call for the item would have had."""
+def to_item_status(error: BaseException) -> node_pb2.ItemStatus:
+    """Converts an error to the status that a separate RPC for the item would have returned."""
     status = error_to_status(error)
     item = node_pb2.ItemStatus(code=status.code, message=status.message)
     for detail in status.details:

@@ -1,4 +1,4 @@
-"""Says for people why each declaration decides a value of a node's desired state, or why it does not."""
+"""Explains which policy or node override determines each desired state value, and why the others are overridden."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from controller.fleet.documents import Keys, is_within, leaf_paths
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.facts import summarize_names
 
-#: Most keys that one note names. It is one line of a table.
-MAX_NAMED: Final = 5
+#: Maximum number of keys listed in a note, which must fit in one table row.
+MAX_LISTED: Final = 5
 
 
-class Cause(NamedTuple):
-    """What one resource does to one field."""
+class FieldCause(NamedTuple):
+    """The effect of one policy or node override on one field."""
 
     #: Name of the node or the policy.
     source: str
@@ -34,7 +34,7 @@ class Cause(NamedTuple):
 
 
 def sources_by_path(effective: EffectiveState) -> dict[str, str]:
-    """Returns `decided_by`, and the path of each key that another resource decides than its configuration's."""
+    """Returns `decided_by`, plus the configuration keys that come from a different source than their document."""
     sources = dict(effective.decided_by)
     for field, contributions in effective.contributions.items():
         for keys, contribution in (
@@ -45,95 +45,111 @@ def sources_by_path(effective: EffectiveState) -> dict[str, str]:
     return sources
 
 
-def causes_of(effective: EffectiveState, path: str) -> Iterator[Cause]:
-    """Yields for each field the resources that declare it: those that decide, then the others, the strongest first.
+def find_causes(effective: EffectiveState, path: str) -> Iterator[FieldCause]:
+    """Yields the resources that declare each field: the winners first, then the others in descending precedence.
 
-    `path` is in a desired state, down to a key of a configuration. If it is about no governed field, all are meant.
-    Raises `ValueError` if it cannot be read.
+    `path` selects part of the desired state, down to a single configuration key. If it does not refer to a field that
+    policies govern, all fields are explained. Raises `ValueError` if the path is malformed.
     """
     is_governed = path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
-    asked = parse_path(path) if is_governed else ()
+    requested_path = parse_path(path) if is_governed else ()
     fields = {*effective.contributions, *(field for _, field in effective.held_back)}
-    for field in sorted(fields, key=lambda e: (e.component, GOVERNED_FIELDS.index(e.name))):
-        place = parse_path(str(field))
-        if not _overlap(asked, place):
+    for field in sorted(
+        fields, key=lambda governed: (governed.component, GOVERNED_FIELDS.index(governed.name))
+    ):
+        field_path = parse_path(str(field))
+        if not _paths_overlap(requested_path, field_path):
             continue
         if field in effective.contributions:
-            yield from _causes(effective, field, asked[len(place) :])
-        for (source, held), version in effective.held_back.items():
-            if held == field:
-                yield Cause(source, False, f"{field}: no verified artifact stands for {version}")
+            yield from _find_field_causes(effective, field, requested_path[len(field_path) :])
+        for (source, held_field), version in effective.held_back.items():
+            if held_field == field:
+                yield FieldCause(
+                    source, False, f"{field}: there is no verified artifact for version {version}"
+                )
 
 
-def _causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iterator[Cause]:
+def _find_field_causes(
+    effective: EffectiveState, field: GovernedField, keys: Keys
+) -> Iterator[FieldCause]:
     contributions = effective.contributions[field]
-    decided = winning_contributions(contributions, keys)
-    keys_of: dict[str, list[str]] = {}
-    for path, contribution in sorted(decided.items()):
-        keys_of.setdefault(contribution.source, []).append(format_path(path))
+    winners = winning_contributions(contributions, keys)
+    keys_by_source: dict[str, list[str]] = {}
+    for path, contribution in sorted(winners.items()):
+        keys_by_source.setdefault(contribution.source, []).append(format_path(path))
     reasons: dict[str, tuple[str, str]] = {}
-    for number, contribution in reversed(list(enumerate(contributions))):
-        if contribution.source not in (*keys_of, *reasons) and (
-            winner := _overriding(contribution, contributions[number + 1 :], keys)
+    for index, contribution in reversed(list(enumerate(contributions))):
+        if contribution.source not in (*keys_by_source, *reasons) and (
+            winner := _find_override(contribution, contributions[index + 1 :], keys)
         ):
-            reasons[contribution.source] = winner.source, _reason(effective, winner, contribution)
+            reasons[contribution.source] = (
+                winner.source,
+                _explain_override(effective, winner, contribution),
+            )
     for source in dict.fromkeys(contribution.source for contribution in reversed(contributions)):
-        if source not in keys_of:
+        if source not in keys_by_source:
             continue
-        won = (reason for winner, reason in reasons.values() if winner == source)
-        if len(keys_of) > 1:
-            note = f"it decides {summarize_names(keys_of[source], MAX_NAMED)}"
+        win_reasons = (reason for winner, reason in reasons.values() if winner == source)
+        if len(keys_by_source) > 1:
+            note = f"sets {summarize_names(keys_by_source[source], MAX_LISTED)}"
         else:
-            note = next(won, "nothing else declares it")
-        yield Cause(source, True, f"{field}: {note}")
+            note = next(win_reasons, "not set anywhere else")
+        yield FieldCause(source, True, f"{field}: {note}")
     for source, (name, reason) in reasons.items():
-        yield Cause(source, False, f"{field}: {name} overrides it, since {reason}")
+        yield FieldCause(source, False, f"{field}: overridden by {name}, because {reason}")
 
 
-def _overriding(
-    contribution: Contribution, stronger: Sequence[Contribution], keys: Keys
+def _find_override(
+    contribution: Contribution, higher_precedence: Sequence[Contribution], keys: Keys
 ) -> Contribution | None:
-    """Returns the strongest contribution that overrides `contribution` under `keys`, or None."""
-    own = list(leaf_paths(contribution.value)) if isinstance(contribution.value, Struct) else [()]
-    own = [max(each, keys, key=len) for each in own if _overlap(each, keys)]
-    if not (own or keys):
-        own = [()]
-    # Sets, because both documents can have thousands of keys.
-    whole, around = set(own), {each[:length] for each in own for length in range(len(each) + 1)}
+    """Returns the highest-precedence contribution that overrides `contribution` under `keys`, or None."""
+    paths = list(leaf_paths(contribution.value)) if isinstance(contribution.value, Struct) else [()]
+    paths = [max(path, keys, key=len) for path in paths if _paths_overlap(path, keys)]
+    if not (paths or keys):
+        paths = [()]
+    # Use sets, because both documents can have thousands of keys.
+    leaves, prefixes = (
+        set(paths),
+        {path[:length] for path in paths for length in range(len(path) + 1)},
+    )
     other: Contribution
-    for other in reversed(stronger):
+    for other in reversed(higher_precedence):
         if other.source != contribution.source and any(
-            each in around or any(each[:length] in whole for length in range(len(each)))
-            for each in other.key_paths()
+            path in prefixes or any(path[:length] in leaves for length in range(len(path)))
+            for path in other.key_paths()
         ):
             return other
     return None
 
 
-def _reason(effective: EffectiveState, winner: Contribution, other: Contribution) -> str:
-    """Returns why one contribution is stronger than another."""
-    policies = {each.name: each for each in effective.policies}
-    policy, rival = policies.get(winner.source), policies.get(other.source)
+def _explain_override(effective: EffectiveState, winner: Contribution, other: Contribution) -> str:
+    """Explains why `winner` takes precedence over `other`."""
+    policies = {candidate.name: candidate for candidate in effective.policies}
+    policy, other_policy = policies.get(winner.source), policies.get(other.source)
     if policy is not None and policy.spec.enforced:
-        reason = _precedence_reason(policy, rival) if rival is not None else "it is enforced"
-    elif policy is not None and rival is not None:
-        reason = _precedence_reason(policy, rival)
+        reason = (
+            _explain_precedence(policy, other_policy)
+            if other_policy is not None
+            else "it is enforced"
+        )
+    elif policy is not None and other_policy is not None:
+        reason = _explain_precedence(policy, other_policy)
     else:
-        reason = "it is nearer"
+        reason = "it is more specific"
     replaces = isinstance(winner.value, Struct) and not winner.merges
     return f"{reason}; it replaces the whole document" if replaces else reason
 
 
-def _overlap(one: Keys, other: Keys) -> bool:
-    return is_within(one, other) or is_within(other, one)
+def _paths_overlap(first: Keys, second: Keys) -> bool:
+    return is_within(first, second) or is_within(second, first)
 
 
-def _precedence_reason(winner: PolicyAtRevision, other: PolicyAtRevision) -> str:
-    """Returns why `winner` wins over `other`, where both policies apply to a node and set the same field."""
+def _explain_precedence(winner: PolicyAtRevision, other: PolicyAtRevision) -> str:
+    """Explains why `winner` takes precedence over `other`, when both policies set the same field of a node."""
     if winner.spec.enforced and not (other.spec.enforced and winner.domain == other.domain):
         return "it is enforced"
     if winner.domain != other.domain:
-        return "it is nearer"
+        return "it is more specific"
     if winner.spec.priority != other.spec.priority:
-        return f"its priority is higher, {winner.spec.priority} over {other.spec.priority}"
-    return "its name sorts later, with the same priority"
+        return f"it has a higher priority ({winner.spec.priority} > {other.spec.priority})"
+    return "it has the same priority and its name sorts later"

@@ -1,4 +1,6 @@
-"""Finds the members of clusters. A domain that is a member brings all nodes in and below it, and its own members."""
+"""Resolves cluster membership. A member domain contributes all nodes in its subtree and, recursively, its own
+members.
+"""
 
 from __future__ import annotations
 
@@ -17,24 +19,24 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Mask
 from controller.replica.replica import Replica
 
-#: Members that are looked up before other tasks may run. This takes a few milliseconds.
+#: Number of members to look up before yielding to the event loop (a few milliseconds of work).
 MEMBERS_PER_SLICE = 512
 
 
 @dataclass(slots=True)
-class Members:
-    """The members of some clusters."""
+class ClusterMembers:
+    """The combined members of one or more clusters."""
 
-    #: The columns of the present, and in them the rows of the nodes that are members themselves.
+    #: The current node columns, and the rows of the nodes that are direct members.
     present: NodeColumns
     rows: list[int] = field(default_factory=list)
-    #: The domains of which all nodes are members.
+    #: The domains whose nodes are all members.
     whole: set[str] = field(default_factory=set)
-    #: All domains in which members live.
+    #: All domains that contain members.
     domains: set[str] = field(default_factory=set)
 
     def mask(self, columns: NodeColumns) -> Mask:
-        """Returns their rows in the columns of the present, or of a past time."""
+        """Returns a mask of the member rows in `columns`, which may be current or historical."""
         mask = columns.in_domains(self.whole)
         if columns is self.present:
             mask[self.rows] = True
@@ -46,25 +48,31 @@ class Members:
         return mask & columns.in_domains(self.domains)
 
 
-async def members_of(replica: Replica, clusters: Iterable[str], sees: DomainVisibility) -> Members:
-    """Returns the present members of some domains. Edges and nodes that the caller does not see are left out."""
-    columns, edges, sees = replica.nodes.columns, replica.nodes.graph.edges(), cache(sees)
-    members, waiting = Members(columns), list(clusters)
-    while waiting:
-        for number, edge in enumerate(edges.memberships(waiting.pop()), 1):
-            if number % MEMBERS_PER_SLICE == 0:
+async def find_cluster_members(
+    replica: Replica, clusters: Iterable[str], is_visible: DomainVisibility
+) -> ClusterMembers:
+    """Returns the current members of `clusters`, omitting edges and nodes that are not visible to the caller."""
+    columns, edges, is_visible = (
+        replica.nodes.columns,
+        replica.nodes.graph.edges(),
+        cache(is_visible),
+    )
+    members, pending_domains = ClusterMembers(columns), list(clusters)
+    while pending_domains:
+        for count, edge in enumerate(edges.memberships(pending_domains.pop()), 1):
+            if count % MEMBERS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-            if not sees(declaring_domain(edge)):
+            if not is_visible(declaring_domain(edge)):
                 continue
             member = parse_vertex_id(edge.start)
             if edge.start.startswith(f"{NODES}/"):
                 if (row := columns.ids.row_of(member)) is not None:
                     members.rows.append(row)
-            elif sees(member) and is_known_domain(replica.state, member):
-                added = set(replica.nodes.tree.subtree(member)) - members.whole
-                members.whole |= added
-                waiting += added
+            elif is_visible(member) and is_known_domain(replica.state, member):
+                new_domains = set(replica.nodes.tree.subtree(member)) - members.whole
+                members.whole |= new_domains
+                pending_domains += new_domains
     codes = np.unique(columns.column("domain", np.array(members.rows, np.int64)))
-    homes = (columns.values["domain"].values[code] for code in codes)
-    members.domains = members.whole.union(filter(sees, homes))
+    node_domains = (columns.values["domain"].values[code] for code in codes)
+    members.domains = members.whole.union(filter(is_visible, node_domains))
     return members

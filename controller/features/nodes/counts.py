@@ -1,9 +1,9 @@
-"""Counts nodes by the values of one field."""
+"""Counts nodes, grouped by the value of one field."""
 
 from __future__ import annotations
 
 from controller.auth.caller import Caller
-from controller.features.nodes.reads import NodeSelection, fill_freshness, snapshot_of
+from controller.features.nodes.reads import NodeSelector, fill_freshness, take_node_snapshot
 from controller.readmodel.grouping import GroupCounts, Grouping
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
@@ -12,50 +12,52 @@ from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from souverix.v1 import node_pb2
 
-#: As many groups as fit on a screen, and as many as a page of a list can have entries.
+#: The default fits on one screen. The maximum equals the maximum page size.
 DEFAULT_GROUPS, MAX_GROUPS = 20, 1000
 
 
 class NodeCounting(ServicePart):
-    """The sums of one replica."""
+    """Implements CountNodes."""
 
     async def count_nodes(
         self, request: node_pb2.CountNodesRequest, caller: Caller
     ) -> node_pb2.CountNodesResponse:
-        """Returns the numbers of nodes by the values of a field, now or at a past time.
+        """Returns node counts grouped by a field. Supports point-in-time queries with `as_of_time`.
 
         Raises `InvalidField` if `max_groups` is negative.
         """
-        replica, selected = self._replica, NodeSelection(self._replica, request)
+        replica, selection = self._replica, NodeSelector(self._replica, request)
         grouping = Grouping(request.group_by)
         if request.max_groups < 0:
-            raise InvalidField("max_groups", "is negative; leave it out for the default")
+            raise InvalidField("max_groups", "must not be negative; omit it to use the default")
         reply = node_pb2.CountNodesResponse()
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            facts, columns = await columns_at(replica, selected.domains(), time_ms)
+            facts, columns = await columns_at(replica, selection.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
-            snapshot = Snapshot(columns, time_ms, freshness.cut_off(selected.domains()))
+            snapshot = Snapshot(columns, time_ms, freshness.cut_off(selection.domains()))
             reply.read_model.next_offset = replica.state.next_offset
         else:
             fill_freshness(reply.read_model, await replica.nodes.caught_up())
             freshness = current_freshness(replica)
-            snapshot = snapshot_of(replica, freshness, selected.domains())
+            snapshot = take_node_snapshot(replica, freshness, selection.domains())
         max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
-        sums = await grouping.sums(snapshot, selected.matching(snapshot), max_groups)
+        sums = await grouping.sums(snapshot, selection.matching(snapshot), max_groups)
         for group in sums.groups:
             condition = " AND ".join(filter(None, (request.filter, group.condition)))
-            reply.groups.add(value=group.value, filter=condition, counts=_message(group.counts))
+            reply.groups.add(
+                value=group.value, filter=condition, counts=_to_counts_message(group.counts)
+            )
         if sums.other.nodes:
-            reply.other.CopyFrom(_message(sums.other))
-        reply.total.CopyFrom(_message(sums.total))
-        oldest = freshness.oldest(selected.domains())
+            reply.other.CopyFrom(_to_counts_message(sums.other))
+        reply.total.CopyFrom(_to_counts_message(sums.total))
+        oldest = freshness.oldest(selection.domains())
         if oldest is not None:
             reply.as_of_time.CopyFrom(oldest)
         return reply
 
 
-def _message(counts: GroupCounts) -> node_pb2.NodeCounts:
+def _to_counts_message(counts: GroupCounts) -> node_pb2.NodeCounts:
     return node_pb2.NodeCounts(
         node_count=counts.nodes,
         drifting_node_count=counts.drifting,

@@ -1,4 +1,4 @@
-"""Lists what happened to many nodes, newest first. `controller/features/nodes/timeline.py` derives the events."""
+"""ListEvents: merges the timelines of many nodes, newest first. `timeline.py` derives the individual events."""
 
 from __future__ import annotations
 
@@ -15,9 +15,14 @@ import numpy as np
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.auth.caller import Caller
-from controller.features.nodes.periods import ORIGIN, Period
-from controller.features.nodes.reads import NodeSelection, snapshot_of
-from controller.features.nodes.timeline import SOURCES, PastNode, change_time, drift_events
+from controller.features.nodes.periods import START_OF_HISTORY, StatePeriod
+from controller.features.nodes.reads import NodeSelector, take_node_snapshot
+from controller.features.nodes.timeline import (
+    TIMELINE_SOURCES,
+    HistoricalNode,
+    compare_drift,
+    find_report_time,
+)
 from controller.fleet.facts import set_time, subject_domains, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt, find_node
@@ -42,78 +47,85 @@ from federation.state.state import FederationState
 from souverix.v1 import history_pb2, node_pb2
 from souverix.v1.history_pb2 import EVENT_KIND_DRIFT, EVENT_KIND_LOCAL, TimelineEvent
 
-#: Time after which a page ends although it is not full. Most reports change nothing, and clients have a time-out.
-PAGE_S = 2.0
+#: Seconds after which a partial page is returned. Most reports produce no event, so filling a page could exceed the
+#: client's timeout.
+PAGE_TIMEOUT_S = 2.0
 
-#: Most changes of one node that may have arrived together: twice the backlog of an agent. This also ends a cycle of
-#: forged events.
-MAX_CHANGES_AT_ONCE = 10_000
+#: Maximum number of changes to one node with the same arrival time (twice an agent's backlog). This limit also breaks
+#: cycles of forged events.
+MAX_SIMULTANEOUS_CHANGES = 10_000
 
-#: For more nodes than this, one pass over the log costs less than a read for each of their events.
-FEW_NODES = 8
+#: Above this number of nodes, scanning the log once is cheaper than reading their events individually.
+READ_AHEAD_THRESHOLD = 8
 
-#: Most nodes of one list, and of all searches that wait for their next page. Each takes some kilobytes.
+#: Maximum number of nodes in one query, and in all cached searches combined. Each node uses a few kilobytes.
 MAX_NODES = 20_000
 
-#: Most searches that wait for their next page, and for how long. Without its search, a page must first read back from
-#: the present to where the list was.
-MAX_KEPT = 8
-KEPT_S = 30.0
+#: Size and TTL of the cache of searches that are between pages. After a cache miss, the next page must first rewind
+#: from the current state to the cursor.
+MAX_CACHED_SEARCHES = 8
+SEARCH_TTL_S = 30.0
 
 
-class _Cursor(NamedTuple):
-    """Where a list continues: at a time, with a node, after some of its events of that time."""
+class _EventCursor(NamedTuple):
+    """The position at which a listing resumes: a time, a node, and the number of its events already returned for that
+    time.
+    """
 
     time_ms: int
     subject: str = ""
     given: int = 0
     #: `incomplete_until_time` of the pages so far; 0 if there is none.
     incomplete_ms: int = 0
-    #: Steps that a search has made on its way to this place. 0: it has arrived.
+    #: The number of steps taken so far to rewind to this position, or 0 once the search has reached it.
     steps: int = 0
 
     @classmethod
-    def read(cls, text: str) -> _Cursor:
+    def read(cls, text: str) -> _EventCursor:
         try:
-            time_ms, subject, given, incomplete_ms, steps = text.split(" ")
-            cursor = cls(int(time_ms), subject, int(given), int(incomplete_ms), int(steps))
+            time_ms, subject, returned_count, incomplete_ms, steps = text.split(" ")
+            cursor = cls(int(time_ms), subject, int(returned_count), int(incomplete_ms), int(steps))
         except ValueError as error:
             raise invalid_token_error() from error
-        if not all(0 <= each < 2**47 for each in cursor if isinstance(each, int)):
+        if not all(0 <= value < 2**47 for value in cursor if isinstance(value, int)):
             raise invalid_token_error()
         return cursor
 
 
 class FleetEvents(ServicePart):
-    """The timelines of one replica."""
+    """Implements ListEvents."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        #: By the token of their next page, the oldest first.
-        self._kept: dict[str, _Search] = {}
+        #: Cached searches by next page token, oldest first.
+        self._kept: dict[str, _EventSearch] = {}
 
     async def list_events(
         self, request: node_pb2.ListEventsRequest, caller: Caller
     ) -> node_pb2.ListEventsResponse:
-        """Returns a page of events. Raises `InvalidField`, `NotFound`, and `ServiceError` beyond the limits."""
-        page, selection = parse_page(request), NodeSelection(self._replica, request)
+        """Returns a page of events. Raises `InvalidField`, `NotFound`, or `ServiceError` if the query exceeds
+        a limit.
+        """
+        page, selection = parse_page(request), NodeSelector(self._replica, request)
         start_ms, last_ms = request.start_time.ToMilliseconds(), wall_clock_ms()
         if request.HasField("end_time"):
             if request.end_time.ToMilliseconds() < start_ms:
-                raise InvalidField("end_time", "is before start_time")
+                raise InvalidField("end_time", "must not be before start_time")
             last_ms = min(last_ms, request.end_time.ToMilliseconds() - 1)
-        if not SOURCES.keys() >= set(request.kinds):
-            raise InvalidField("kinds", "has an unknown kind; leave it out for all kinds")
-        kinds = [kind for kind in SOURCES if kind in request.kinds or not request.kinds]
-        first = _Cursor.read(page.after) if page.after else _Cursor(last_ms)
+        if not TIMELINE_SOURCES.keys() >= set(request.kinds):
+            raise InvalidField("kinds", "contains an unknown event kind; omit it to list all kinds")
+        kinds = [kind for kind in TIMELINE_SOURCES if kind in request.kinds or not request.kinds]
+        start_cursor = _EventCursor.read(page.after) if page.after else _EventCursor(last_ms)
         domains = selection.domains()
         search = self._kept.pop(request.page_token, None)
         if search is None or search.domains != set(domains):
-            if first.steps:  # To begin again might never end.
-                raise InvalidField("page_token", "has expired; start again without it")
+            if start_cursor.steps:  # Restarting an interrupted rewind might never make progress.
+                raise InvalidField("page_token", "has expired; restart from the first page")
             subjects = await self._subjects(request, selection)
-            search = _Search(self._replica, subjects, set(domains), kinds, first, start_ms)
-        if request.node:  # Other domains say nothing about the age of its events.
+            search = _EventSearch(
+                self._replica, subjects, set(domains), kinds, start_cursor, start_ms
+            )
+        if request.node:  # Only the node's own domains affect the freshness of its events.
             domains = [
                 *filter(selection.holds, subject_domains(self._state, f"nodes/{request.node}"))
             ]
@@ -123,10 +135,10 @@ class FleetEvents(ServicePart):
         except ReadLimitExceeded as error:
             if not page.after:
                 raise history_unavailable_error(
-                    "these nodes were written too often to be read back"
+                    "the selected nodes have too many changes to reconstruct their history"
                 ) from error
-            # An error would also take the earlier pages from the client.
-            search.note_gap(first.time_ms)
+            # Report a gap, because an error would also make the client discard the earlier pages.
+            search.note_gap(start_cursor.time_ms)
         else:
             if not search.is_done:
                 reply.next_page_token = page.token(" ".join(map(str, search.cursor)))
@@ -135,55 +147,62 @@ class FleetEvents(ServicePart):
             set_time(reply.incomplete_until_time, search.cursor.incomplete_ms)
         return reply
 
-    def _keep(self, token: str, search: _Search) -> None:
-        kept = self._kept
-        kept[token] = search
-        asyncio.get_running_loop().call_later(KEPT_S, kept.pop, token, None)
-        while len(kept) > MAX_KEPT or sum(each.node_count for each in kept.values()) > MAX_NODES:
-            del kept[next(iter(kept))]
+    def _keep(self, token: str, search: _EventSearch) -> None:
+        searches = self._kept
+        searches[token] = search
+        asyncio.get_running_loop().call_later(SEARCH_TTL_S, searches.pop, token, None)
+        while (
+            len(searches) > MAX_CACHED_SEARCHES
+            or sum(cached.node_count for cached in searches.values()) > MAX_NODES
+        ):
+            del searches[next(iter(searches))]
 
     def _empty_reply(
         self, domains: list[str], kinds: Collection[int]
     ) -> node_pb2.ListEventsResponse:
         freshness = current_freshness(self._replica)
-        kept = {
-            each.domain: each
+        restrictions = {
+            restriction.domain: restriction
             for domain in (domains if EVENT_KIND_LOCAL in kinds else ())
-            for each in freshness.restricted_data(domain)
-            if each.kind == OBSERVATIONS
+            for restriction in freshness.restricted_data(domain)
+            if restriction.kind == OBSERVATIONS
         }
         return node_pb2.ListEventsResponse(
-            as_of_time=freshness.oldest(domains), restricted_data=kept.values()
+            as_of_time=freshness.oldest(domains), restricted_data=restrictions.values()
         )
 
     async def _subjects(
-        self, request: node_pb2.ListEventsRequest, selection: NodeSelection
+        self, request: node_pb2.ListEventsRequest, selection: NodeSelector
     ) -> list[str]:
         replica, state = self._replica, self._state
         if request.node:
             if request.filter:
-                raise InvalidField("filter", "cannot be combined with a node; remove one of them")
+                raise InvalidField(
+                    "filter", "cannot be combined with a node; specify only one of them"
+                )
             subject = f"nodes/{check_id(request.node, 'node')}"
             if not any(map(selection.holds, subject_domains(state, subject))):
-                raise NotFound(f"{subject} is not known in these domains", subject=subject)
+                raise NotFound(f"{subject} not found in the selected domains", subject=subject)
             return [subject]
         if request.filter:
             await replica.nodes.caught_up()
-            snapshot = snapshot_of(replica, current_freshness(replica), selection.domains())
+            snapshot = take_node_snapshot(replica, current_freshness(replica), selection.domains())
             rows = np.flatnonzero(selection.matching(snapshot))
             subjects = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
         else:
-            known = (
-                s for domain in selection.domains() for s in state.subjects_of(domain, "nodes")
+            all_subjects = (
+                name
+                for domain in selection.domains()
+                for name in state.subjects_of(domain, "nodes")
             )
-            subjects = list(islice(known, MAX_NODES + 1))
+            subjects = list(islice(all_subjects, MAX_NODES + 1))
         if len(subjects) > MAX_NODES:
-            raise query_too_large_error(f"{MAX_NODES} nodes", "fewer nodes by a filter")
+            raise query_too_large_error(f"{MAX_NODES} nodes", "use a filter to select fewer nodes")
         return sorted(set(subjects))
 
 
-class _Search:
-    """Merges the timelines of nodes, from `first` back to `start_ms`. It goes on from one page to the next."""
+class _EventSearch:
+    """Merges node timelines from the cursor `first` back to `start_ms`, and keeps its state between pages."""
 
     def __init__(
         self,
@@ -191,17 +210,17 @@ class _Search:
         subjects: list[str],
         domains: set[str],
         kinds: list[history_pb2.EventKind],
-        first: _Cursor,
+        first: _EventCursor,
         start_ms: int,
     ) -> None:
         self._state, self._reader = replica.state, HistoryReader(replica)
         self.domains, self._kinds, self._start_ms = domains, kinds, max(1, start_ms)
-        self._aspects = {aspect for kind in kinds for aspect in SOURCES[kind].aspects}
+        self._aspects = {aspect for kind in kinds for aspect in TIMELINE_SOURCES[kind].aspects}
         self.cursor = first
         self._unopened = subjects
-        self._governing: dict[str, Period] = {}
+        self._governing: dict[str, StatePeriod] = {}
         self._heap: list[tuple[int, str, _Timeline]] = []
-        #: The events at the cursor that are on no page yet.
+        #: The events at the cursor that have not been returned yet.
         self._found: deque[TimelineEvent] = deque()
 
     @property
@@ -211,16 +230,19 @@ class _Search:
 
     @property
     def is_done(self) -> bool:
-        """Tells whether the list has ended."""
+        """Whether all events have been returned."""
         return not self.node_count and not self._found
 
     def note_gap(self, time_ms: int) -> None:
-        """Notes that events up to a time may be missing."""
+        """Records that events up to `time_ms` may be missing."""
         self.cursor = self.cursor._replace(incomplete_ms=max(time_ms, self.cursor.incomplete_ms))
 
     async def fill(self, reply: node_pb2.ListEventsResponse, size: int) -> None:
-        """Adds events to a page, for about `PAGE_S`. Raises `LogError`, or `ReadLimitExceeded` if `first` is."""
-        budget, end_s = PageBudget(), time.monotonic() + PAGE_S
+        """Adds up to `size` events to a page, stopping after about `PAGE_TIMEOUT_S` seconds.
+
+        Raises `LogError`, or `ReadLimitExceeded` if rewinding to the initial cursor takes too many reads.
+        """
+        budget, end_s = PageBudget(), time.monotonic() + PAGE_TIMEOUT_S
         while not self.is_done:
             if not self._found:
                 self._reader.renew_limits()
@@ -237,12 +259,12 @@ class _Search:
         _, subject, timeline = heapq.heappop(self._heap)
         time_ms, cursor = timeline.next_ms, self.cursor
         if (-time_ms, subject) > (-cursor.time_ms, cursor.subject):
-            self.cursor = _Cursor(time_ms, subject, 0, cursor.incomplete_ms)
+            self.cursor = _EventCursor(time_ms, subject, 0, cursor.incomplete_ms)
         else:
             self.cursor = cursor._replace(steps=cursor.steps + 1)
         try:
             events = await timeline.take()
-        except ReadLimitExceeded:  # One node must not hide the events of the others.
+        except ReadLimitExceeded:  # Skip this node instead of failing the whole listing.
             self.note_gap(time_ms)
             return
         if self.cursor[:2] == (time_ms, subject):
@@ -251,34 +273,42 @@ class _Search:
 
     async def _open_next(self) -> None:
         reader, cursor = self._reader, self.cursor
-        if not cursor.steps and len(self._unopened) > FEW_NODES:
-            with suppress(ReadLimitExceeded):  # The rest is read event by event.
+        if not cursor.steps and len(self._unopened) > READ_AHEAD_THRESHOLD:
+            with suppress(ReadLimitExceeded):  # The remaining events are read individually.
                 await reader.read_ahead(cursor.time_ms, self.domains)
         self.cursor = cursor._replace(steps=cursor.steps + 1)
         await self._open(self._unopened.pop(), cursor.time_ms)
         if not self._unopened:
             reader.forget_ahead()
-            self._governing.clear()  # A period holds all earlier ones that were read.
+            # Frees memory: a period references all earlier periods read so far.
+            self._governing.clear()
 
     async def _open(self, subject: str, time_ms: int) -> None:
-        state, reader, governing = self._state, self._reader, self._governing
-        lived_in = subject_domains(state, subject)
-        inside = [domain for domain in lived_in if domain in self.domains]
-        if not inside:
+        state, reader, policy_periods = self._state, self._reader, self._governing
+        node_domains = subject_domains(state, subject)
+        selected_domains = [domain for domain in node_domains if domain in self.domains]
+        if not selected_domains:
             return
         keys = [
             Key(domain, subject, aspect)
-            for domain in lived_in
+            for domain in node_domains
             for aspect in reader.present.aspects(domain, subject)
-            if aspect in (PLACEMENT, EXISTENCE) or (domain in inside and aspect in self._aspects)
+            if aspect in (PLACEMENT, EXISTENCE)
+            or (domain in selected_domains and aspect in self._aspects)
         ]
-        periods = [await Period.at(reader, keys, time_ms)]
-        above = {each for domain in inside for each in state.authority.path_of(domain) or ()}
-        for domain in above if EVENT_KIND_DRIFT in self._kinds else ():
-            if domain not in governing:
-                governing[domain] = await Period.at(reader, governing_keys(state, domain), time_ms)
-            periods.append(governing[domain])
-        timeline = _Timeline(state, subject, inside, self._kinds, periods, time_ms)
+        periods = [await StatePeriod.at(reader, keys, time_ms)]
+        ancestors = {
+            ancestor
+            for domain in selected_domains
+            for ancestor in state.authority.path_of(domain) or ()
+        }
+        for domain in ancestors if EVENT_KIND_DRIFT in self._kinds else ():
+            if domain not in policy_periods:
+                policy_periods[domain] = await StatePeriod.at(
+                    reader, governing_keys(state, domain), time_ms
+                )
+            periods.append(policy_periods[domain])
+        timeline = _Timeline(state, subject, selected_domains, self._kinds, periods, time_ms)
         self._push(subject, timeline, time_ms)
 
     def _push(self, subject: str, timeline: _Timeline, time_ms: int) -> None:
@@ -289,7 +319,11 @@ class _Search:
 
 
 class _Timeline:
-    """Follows one node back. `periods` are its own, then those of the policies and releases of each domain above."""
+    """Walks one node's history backwards.
+
+    The first entry of `periods` covers the node's own records. The others cover the policies and releases of its domain
+    and that domain's ancestors.
+    """
 
     def __init__(
         self,
@@ -297,7 +331,7 @@ class _Timeline:
         subject: str,
         domains: Collection[str],
         kinds: list[history_pb2.EventKind],
-        periods: list[Period],
+        periods: list[StatePeriod],
         time_ms: int,
     ) -> None:
         self._state, self._subject, self._domains, self._kinds = state, subject, domains, kinds
@@ -305,62 +339,77 @@ class _Timeline:
 
     @property
     def next_ms(self) -> int:
-        """When something may have happened last, of what was not taken yet; 0 if nothing has."""
+        """The time of the most recent change that has not been processed yet, or 0 if there is none."""
         return self._by_time[-1][1].now_ms if self._by_time else self.node.since_ms
 
     async def take(self) -> list[TimelineEvent]:
-        """Returns the events of `next_ms`, and goes back before them. Raises `ReadLimitExceeded` or `LogError`."""
+        """Returns the events at `next_ms`, and rewinds past them. Raises `ReadLimitExceeded` or `LogError`."""
         time_ms = self.next_ms
         events: list[TimelineEvent] = []
-        for _ in range(MAX_CHANGES_AT_ONCE):
+        for _ in range(MAX_SIMULTANEOUS_CHANGES):
             await asyncio.sleep(0)
-            new, since = self.node, self._since
+            later_node, since = self.node, self._since
             if self._by_time:
-                found = drift_events(*self._by_time.pop())
-                events += _completed(found, new.at, EVENT_KIND_DRIFT, time_ms, timestamp(time_ms))
+                drift_changes = compare_drift(*self._by_time.pop())
+                events += _fill_common_fields(
+                    drift_changes, later_node.at, EVENT_KIND_DRIFT, time_ms, timestamp(time_ms)
+                )
             else:
-                earlier = [await p.earlier() if p.since == since else p for p in self._periods]
-                self._enter(earlier, time_ms)
-                made = change_time(self.node, new) or timestamp(min(since.write_ms, time_ms))
+                earlier_periods = [
+                    await period.earlier() if period.since == since else period
+                    for period in self._periods
+                ]
+                self._enter(earlier_periods, time_ms)
+                default_time = find_report_time(self.node, later_node) or timestamp(
+                    min(since.write_ms, time_ms)
+                )
                 for kind in self._kinds:
-                    events += _completed(
-                        SOURCES[kind].events(self.node, new),
-                        new.at or self.node.at,
+                    events += _fill_common_fields(
+                        TIMELINE_SOURCES[kind].events(self.node, later_node),
+                        later_node.at or self.node.at,
                         kind,
                         time_ms,
-                        made,
+                        default_time,
                     )
             if self.next_ms < time_ms:
                 return events
         raise ReadLimitExceeded
 
-    def _enter(self, periods: list[Period], until_ms: int) -> None:
+    def _enter(self, periods: list[StatePeriod], until_ms: int) -> None:
         state, self._periods = self._state, periods
-        # Before the node's first event, no policy matters.
-        self._since = ORIGIN if periods[0].since == ORIGIN else max(p.since for p in periods)
-        siblings = ChainMap(*(each.siblings for each in periods))
+        # Policy changes before the node's first event are irrelevant.
+        self._since = (
+            START_OF_HISTORY
+            if periods[0].since == START_OF_HISTORY
+            else max(p.since for p in periods)
+        )
+        siblings = ChainMap(*(period.siblings for period in periods))
         facts = HistoricalView(state, siblings, state.authority, state.conflicts)
-        at = find_node(facts, self._subject)
-        at = at if at is not None and at.home.domain in self._domains else None
-        lost = {key.aspect for each in periods for key in each.lost}
-        self.node = PastNode(facts, at, self._since.receive_ms, until_ms, lost)
-        #: The drift before and after each change by time alone, oldest first.
+        location = find_node(facts, self._subject)
+        location = (
+            location if location is not None and location.home.domain in self._domains else None
+        )
+        missing_aspects = {key.aspect for period in periods for key in period.lost}
+        self.node = HistoricalNode(
+            facts, location, self._since.receive_ms, until_ms, missing_aspects
+        )
+        #: (before, after) pairs for drift changes caused only by the passage of time, oldest first.
         self._by_time = list(pairwise(self.node.drifts)) if EVENT_KIND_DRIFT in self._kinds else []
 
 
-def _completed(
+def _fill_common_fields(
     events: Iterator[TimelineEvent],
-    at: NodeAt | None,
+    location: NodeAt | None,
     kind: history_pb2.EventKind,
     receive_ms: int,
-    made: Timestamp,
+    default_time: Timestamp,
 ) -> Iterator[TimelineEvent]:
-    """Fills in what all events have. `made` is for those without a time of their own."""
-    if at is None:
+    """Fills in the fields common to all events. `default_time` is used for events without their own timestamp."""
+    if location is None:
         return
     for event in events:
-        event.node, event.domain, event.kind = at.node_id, at.home.domain, kind
+        event.node, event.domain, event.kind = location.node_id, location.home.domain, kind
         set_time(event.receive_time, receive_ms)
         if not event.event_time.seconds:
-            event.event_time.CopyFrom(made)
+            event.event_time.CopyFrom(default_time)
         yield event

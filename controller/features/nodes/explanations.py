@@ -1,4 +1,6 @@
-"""Explains a field of a node: returns the events that led to its value. `history.py` lists all events."""
+"""ExplainNode: returns the events that determine the value of a node field. `history.py` lists all of a node's
+events.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +10,9 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.auth.caller import Caller
-from controller.features.nodes.causes import causes_of
-from controller.features.nodes.history import event_message
-from controller.features.nodes.reads import whole_node
+from controller.features.nodes.causes import find_causes
+from controller.features.nodes.history import build_event_message
+from controller.features.nodes.reads import build_full_node
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.configuration_drift import format_path, parse_path
 from controller.fleet.desired.effective import (
@@ -63,10 +65,10 @@ from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Precedence, find_win_reason
 from souverix.v1 import history_pb2, node_pb2
 
-#: Aspects that state who decides in a domain.
+#: The aspects that define a domain's master-of-record.
 _AUTHORITY_ASPECTS: tuple[Aspect, ...] = (AUTHORITY, GENESIS)
 
-#: Aspects that state each part of a node, if they have other names than the part.
+#: The source aspects of each top-level Node field whose name is not itself an aspect name.
 ASPECTS_BY_PART: dict[str, tuple[Aspect, ...]] = {
     **dict.fromkeys(("name", "id", "create_time"), (EXISTENCE,)),
     **dict.fromkeys(("domain", "placement_epoch"), (PLACEMENT,)),
@@ -89,27 +91,26 @@ INPUTS_BY_PATH: dict[str, tuple[Aspect, ...]] = {
     "supply_chain.hardware_check": (NODE_SPEC, INVENTORY),
 }
 
-#: The part that compares the policy a node should follow with the policy it follows.
-POLICIES = "drift.policy_drift"
+#: The path of the field that compares a node's desired policy with its reported policy.
+POLICY_DRIFT_PATH = "drift.policy_drift"
 
-#: Names with another meaning here than in a query, or unknown in queries. Names of drifting fields are
-#: those of `Drift`.
+#: Paths for field names that filters interpret differently or do not support. Drift fields are named as in `Drift`.
 PATH_OVERRIDES = {
-    POLICY_FIELD: POLICIES,
-    "governing_policy": f"{POLICIES}.policy",
+    POLICY_FIELD: POLICY_DRIFT_PATH,
+    "governing_policy": f"{POLICY_DRIFT_PATH}.policy",
     "conflicted": "conflicted_aspects",
     "unknown": "connectivity.unreachable_since_time",
 }
 
-#: Prefix of the governed fields of a node. Drift reports name these fields without it.
-GOVERNING = "effective_desired_state.desired_state"
+#: Path prefix of the fields that policies govern. Drift reports omit this prefix.
+DESIRED_STATE_PATH = "effective_desired_state.desired_state"
 
 #: Paths of the query fields that take a component name, such as "version.sip".
 COMPONENT_PATHS = {
     "version": "actual_state.components.{}.version",
     "config_hash": "actual_state.components.{}.config_hash",
     "declared_version": "desired_state.components.{}.target_version",
-    "target_version": f"{GOVERNING}.components.{{}}.target_version",
+    "target_version": f"{DESIRED_STATE_PATH}.components.{{}}.target_version",
 }
 
 #: Maximum length of a path, in bytes. Paths into a configuration are the longest.
@@ -117,63 +118,69 @@ MAX_FIELD_BYTES = 1024
 
 _DECIDES, _INPUT = history_pb2.EXPLANATION_ROLE_DECIDES, history_pb2.EXPLANATION_ROLE_INPUT
 
-_Chain = Iterator[history_pb2.Explanation]
+_Explanations = Iterator[history_pb2.Explanation]
 
 
 class NodeExplanations(ServicePart):
-    """The explanations of one replica."""
+    """Implements ExplainNode."""
 
     async def explain_node(
         self, request: node_pb2.ExplainNodeRequest, caller: Caller
     ) -> node_pb2.ExplainNodeResponse:
-        """Returns the events behind one field of a node. Raises `InvalidField` if the field is unknown or ambiguous."""
+        """Returns the events that determine a node field. Raises `InvalidField` if the field is unknown or
+        ambiguous.
+        """
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
-        path = _path_of(request.field)
+        path = _resolve_field_path(request.field)
         state = self._replica.state
-        node_at, freshness = require_node(state, subject), current_freshness(self._replica)
+        location, freshness = require_node(state, subject), current_freshness(self._replica)
         reply = node_pb2.ExplainNodeResponse(
-            field=path, as_of_time=freshness.as_of(node_at.home.domain)
+            field=path, as_of_time=freshness.as_of(location.home.domain)
         )
-        node = whole_node(state, subject, freshness)
+        node = build_full_node(state, subject, freshness)
         value = _value_at(MessageToDict(node, preserving_proto_field_name=True), path)
-        if path == f"{GOVERNING}.{VERSION_FIELD}":
-            declared = node.effective_desired_state.desired_state.components
-            viewed = viewed_component(node.spec.component_type, node.actual_state, declared)
-            if declared and not viewed:
-                hint = f"is ambiguous; use {VERSION_FIELD}.NAME with one of {', '.join(sorted(declared))}"
+        if path == f"{DESIRED_STATE_PATH}.{VERSION_FIELD}":
+            components = node.effective_desired_state.desired_state.components
+            primary_component = viewed_component(
+                node.spec.component_type, node.actual_state, components
+            )
+            if components and not primary_component:
+                hint = f"is ambiguous; use {VERSION_FIELD}.NAME, where NAME is one of: {', '.join(sorted(components))}"
                 raise InvalidField("field", hint)
-            path = f"{GOVERNING}.{GovernedField(VERSION_FIELD, viewed)}"
+            path = f"{DESIRED_STATE_PATH}.{GovernedField(VERSION_FIELD, primary_component)}"
         if value is not None:
             ParseDict(value, reply.value)
-        reply.chain.extend(_Explainer(self._replica, node_at).chain(path))
+        reply.chain.extend(_Explainer(self._replica, location).chain(path))
         return reply
 
 
 class _Explainer:
-    """Finds the events behind the fields of one node."""
+    """Finds the events that determine the fields of one node."""
 
     def __init__(self, replica: Replica, node_at: NodeAt) -> None:
         self._replica = replica
         self._state = replica.state
         self._node_at = node_at
 
-    def chain(self, path: str) -> _Chain:
-        """Yields the events behind a field, the deciding event first."""
-        part, _, rest = path.partition(".")
+    def chain(self, path: str) -> _Explanations:
+        """Yields the events that contribute to a field, starting with the event that determines its value."""
+        part, _, subpath = path.partition(".")
         if part == "effective_desired_state":
-            yield from self._levels(rest)
+            yield from self._levels(subpath)
         elif part == "drift":
             yield from self._key(self._node_key(ACTUAL_STATE), _INPUT)
-            yield from self._followed() if path.startswith(POLICIES) else self._governing()
+            yield from self._followed() if path.startswith(POLICY_DRIFT_PATH) else self._governing()
             yield from self._key(self._node_key(DRIFT_WAIVER), _INPUT)
         elif inputs := INPUTS_BY_PATH.get(".".join(path.split(".")[:2])):
             for aspect in inputs:
                 yield from self._key(self._node_key(aspect), _INPUT)
-        elif part == LIFECYCLE and rest != "recorded_phase" and (reason := self._update_reason()):
+        elif (
+            part == LIFECYCLE and subpath != "recorded_phase" and (reason := self._update_reason())
+        ):
             yield from self._key(self._node_key(ACTUAL_STATE), _DECIDES, reason)
             yield from self._key(self._node_key(LIFECYCLE), _INPUT)
         elif part == "authority":
-            # The records of the domain and of those above it, nearest first.
+            # The authority records of the domain and its ancestors, nearest first.
             domain = self._node_at.home.domain
             for ancestor in reversed(self._state.authority.path_of(domain) or (domain,)):
                 for aspect in _AUTHORITY_ASPECTS:
@@ -181,7 +188,7 @@ class _Explainer:
                     yield from self._key(key, _DECIDES if ancestor == domain else _INPUT)
         else:
             aspects = ASPECTS_BY_PART.get(
-                part, tuple(each for each in NODE_ASPECTS if each == part)
+                part, tuple(candidate for candidate in NODE_ASPECTS if candidate == part)
             )
             for aspect in aspects:
                 yield from self._key(self._node_key(aspect), _DECIDES)
@@ -189,47 +196,55 @@ class _Explainer:
                 yield from self._earlier(self._node_key(aspects[0]))
 
     def _update_reason(self) -> str:
-        """Returns the update from which the node's phase follows; empty if the phase is the recorded one."""
-        recorded = self._node_key(LIFECYCLE).read(self._state)
-        if recorded is None:
+        """Describes the update that the node's displayed phase is derived from. Returns an empty string if it is not
+        derived.
+        """
+        recorded_state = self._node_key(LIFECYCLE).read(self._state)
+        if recorded_state is None:
             return ""
-        shown = display_lifecycle(recorded, self._node_key(ACTUAL_STATE).read(self._state))
-        return "" if shown is recorded else shown.reason
+        displayed_state = display_lifecycle(
+            recorded_state, self._node_key(ACTUAL_STATE).read(self._state)
+        )
+        return "" if displayed_state is recorded_state else displayed_state.reason
 
     def _node_key(self, aspect: Aspect) -> Key:
         return Key(self._node_at.home.domain, self._node_at.subject, aspect)
 
-    def _key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Chain:
+    def _key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Explanations:
         """Yields the winning write of a key, then the concurrent writes that lost."""
         winner = self._state.winner(key)
         if winner is None:
             return
-        yield self._explanation(role, key, winner, note or _reason_of(winner))
+        yield self._explanation(role, key, winner, note or _format_reason(winner))
         for sibling in self._state.siblings(key):
             if sibling.dot != winner.dot:
-                reason = _why_lost(self._state.rank(key, winner), self._state.rank(key, sibling))
+                reason = _explain_loss(
+                    self._state.rank(key, winner), self._state.rank(key, sibling)
+                )
                 yield self._explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
 
-    def _earlier(self, key: Key) -> _Chain:
+    def _earlier(self, key: Key) -> _Explanations:
         """Yields the earlier modes, phases or attestation states, newest first."""
         current_dots = {sibling.dot for sibling in self._state.siblings(key)}
         for write in reversed(self._replica.histories.of(key.subject, key.aspect)):
             if write.dot not in current_dots:
-                earlier = history_pb2.EXPLANATION_ROLE_EARLIER
-                yield self._explanation(earlier, key, write, _reason_of(write))
+                role = history_pb2.EXPLANATION_ROLE_EARLIER
+                yield self._explanation(role, key, write, _format_reason(write))
 
-    def _levels(self, rest: str) -> _Chain:
-        """Yields every declaration of the field: first those that decide, then the others from the strongest down."""
+    def _levels(self, subpath: str) -> _Explanations:
+        """Yields every declaration of a field: the winners first, then the others in descending precedence."""
         effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
-        for cause in causes_of(effective, rest.partition(".")[2]):
+        for cause in find_causes(effective, subpath.partition(".")[2]):
             role = _DECIDES if cause.decides else history_pb2.EXPLANATION_ROLE_OVERRIDDEN
             yield from self._declaration(effective, cause.source, role, cause.note)
 
     def _declaration(
         self, effective: EffectiveState, source: str, role: history_pb2.ExplanationRole, note: str
-    ) -> _Chain:
+    ) -> _Explanations:
         """Yields the event that declares the node's override, or the current revision of a policy."""
-        policy = next((each for each in effective.policies if each.name == source), None)
+        policy = next(
+            (candidate for candidate in effective.policies if candidate.name == source), None
+        )
         if policy is None:
             yield from self._key(self._node_key(DESIRED_STATE), role, note)
         elif (
@@ -244,23 +259,23 @@ class _Explainer:
                 explanation.event.resource = source
                 yield explanation
 
-    def _governing(self) -> _Chain:
-        """Yields the declarations that decide the desired state, each once."""
+    def _governing(self) -> _Explanations:
+        """Yields the winning declarations of the desired state, without duplicates."""
         seen = set()
-        for step in self._levels(""):
-            if step.role == _DECIDES and step.event.resource not in seen:
-                seen.add(step.event.resource)
-                step.role = _INPUT
-                yield step
+        for explanation in self._levels(""):
+            if explanation.role == _DECIDES and explanation.event.resource not in seen:
+                seen.add(explanation.event.resource)
+                explanation.role = _INPUT
+                yield explanation
 
-    def _followed(self) -> _Chain:
-        """Yields the policy that the node should follow, the declaration that names it, and the policies that limit
-        measured values.
+    def _followed(self) -> _Explanations:
+        """Yields the node's desired policy, the declaration that selects it, and the policies that limit measured
+        values.
         """
         effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
-        followed = policy_to_follow(effective)
+        desired_policy = policy_to_follow(effective)
         for policy in effective.policies:
-            if policy is followed or policy.spec.value_limits:
+            if policy is desired_policy or policy.spec.value_limits:
                 yield from self._key(policy.key, _INPUT)
         if effective.desired.policy:
             yield from self._key(self._node_key(DESIRED_STATE), _INPUT)
@@ -268,23 +283,23 @@ class _Explainer:
     def _explanation(
         self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str
     ) -> history_pb2.Explanation:
-        event = event_message(self._replica, key, write, write.event())
+        event = build_event_message(self._replica, key, write, write.event())
         return history_pb2.Explanation(role=role, event=event, note=note)
 
 
-def _why_lost(winner: Precedence, loser: Precedence) -> str:
+def _explain_loss(winner: Precedence, loser: Precedence) -> str:
     """Returns why a concurrent value lost."""
-    return f"a concurrent value wins: {WIN_EXPLANATIONS[find_win_reason(winner, loser)]}"
+    return f"lost to a concurrent value, which won because {WIN_EXPLANATIONS[find_win_reason(winner, loser)]}"
 
 
-def _reason_of(write: Write) -> str:
-    """Returns the reason in an event, with its evidence if there is any."""
+def _format_reason(write: Write) -> str:
+    """Returns the reason recorded in a write, followed by its evidence if there is any."""
     body = write.body()
-    stated = (getattr(body, name, "") for name in ("reason", "evidence"))
-    return ": ".join(each for each in stated if each and isinstance(each, str))
+    parts = (getattr(body, name, "") for name in ("reason", "evidence"))
+    return ": ".join(part for part in parts if part and isinstance(part, str))
 
 
-def _path_of(field: str) -> str:
+def _resolve_field_path(field: str) -> str:
     """Returns the full path of a field name. Raises `InvalidWrite`."""
     if len(field.encode()) > MAX_FIELD_BYTES:
         raise InvalidField("field", f"is longer than {MAX_FIELD_BYTES} bytes")
@@ -294,9 +309,9 @@ def _path_of(field: str) -> str:
     query_field = BY_NAME.get(field)
     path = PATH_OVERRIDES.get(field) or (query_field.path if query_field is not None else field)
     if path.partition(".")[0] == MEASURED_FIELD:
-        path = POLICIES
+        path = POLICY_DRIFT_PATH
     if path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD):
-        path = f"{GOVERNING}.{path}"
+        path = f"{DESIRED_STATE_PATH}.{path}"
     descriptor: Any = node_pb2.Node.DESCRIPTOR
     for name in path.split("."):
         if (
@@ -307,10 +322,11 @@ def _path_of(field: str) -> str:
             break
         field_descriptor = descriptor.fields_by_name.get(name)
         if field_descriptor is None:
-            field_names = ", ".join(each.name for each in descriptor.fields)
+            field_names = ", ".join(child.name for child in descriptor.fields)
             raise InvalidField(
                 "field",
-                f"{field[:80]!r} is none of a node: {name[:80]!r} is not among {field_names}",
+                f"{field[:80]!r} is not a node field: unknown name {name[:80]!r}; expected one of: "
+                f"{field_names}",
             )
         descriptor = field_descriptor.message_type
     return path
@@ -325,6 +341,6 @@ def _value_at(node: dict[str, Any], path: str) -> Any:
         raise InvalidWrite(str(error), field="field") from error
     for name in names:
         if isinstance(value, list):  # Reported components are addressed by name.
-            value = {str(each.get("name")): each for each in value if isinstance(each, dict)}
+            value = {str(item.get("name")): item for item in value if isinstance(item, dict)}
         value = value.get(name) if isinstance(value, dict) else None
     return value

@@ -1,4 +1,4 @@
-"""Lists the events behind a node, newest first. `HistoryReader` reads them from the log."""
+"""ListNodeEvents: lists a node's events from the event log, newest first."""
 
 from __future__ import annotations
 
@@ -32,46 +32,52 @@ LISTED_ASPECTS = (*NODE_ASPECTS, *HISTORY_ASPECTS, *UNKNOWN_ASPECTS.values())
 
 
 class NodeHistory(ServicePart):
-    """The events of one replica."""
+    """Implements ListNodeEvents."""
 
     async def list_node_events(
         self, request: node_pb2.ListNodeEventsRequest, caller: Caller
     ) -> node_pb2.ListNodeEventsResponse:
-        """Returns a page of the events behind a node, which may be deleted.
+        """Returns a page of a node's events, even if the node has been deleted.
 
-        Raises `InvalidField` if the period or an aspect is invalid.
+        Raises `InvalidField` if the time range or an aspect is invalid.
         """
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         page = parse_page(request)
         start_ms = request.start_time.ToMilliseconds()
         end_ms = request.end_time.ToMilliseconds() if request.HasField("end_time") else math.inf
         if end_ms < start_ms:
-            raise InvalidField("end_time", "is before start_time")
+            raise InvalidField("end_time", "must not be before start_time")
         home = find_node_home(self._state, subject) or require_node(self._state, subject).home
         for aspect in request.aspects:
             if aspect not in LISTED_ASPECTS:
                 raise InvalidField(
                     "aspects",
-                    f"names {aspect[:80]!r}; the aspects of a node are {', '.join(LISTED_ASPECTS)}",
+                    f"contains unknown aspect {aspect[:80]!r}; expected one of: {', '.join(LISTED_ASPECTS)}",
                 )
-        reader, sees = HistoryReader(self._replica), self._replica.authorizer.sees(caller)
-        starts = (
+        reader, is_visible = HistoryReader(self._replica), self._replica.authorizer.sees(caller)
+        start_refs = (
             _decode_refs(page.after, subject)
             if page.after
-            else _newest(self._state, subject, frozenset(request.aspects or LISTED_ASPECTS))
+            else _find_latest_events(
+                self._state, subject, frozenset(request.aspects or LISTED_ASPECTS)
+            )
         )
-        walk, budget, has_more = HistoryWalk(reader, starts, sees), PageBudget(), False
+        walk, budget, has_more = HistoryWalk(reader, start_refs, is_visible), PageBudget(), False
         reply = node_pb2.ListNodeEventsResponse(
             as_of_time=current_freshness(self._replica).as_of(home.domain)
         )
         try:
-            async for past in walk.events():
-                if past.time_ms < start_ms:
+            async for historical in walk.events():
+                if historical.time_ms < start_ms:
                     break
-                if past.time_ms < end_ms and not _is_minor(past.event, request.min_severity):
-                    message = event_message(self._replica, past.ref.key, past.write, past.event)
+                if historical.time_ms < end_ms and not _is_below_severity(
+                    historical.event, request.min_severity
+                ):
+                    message = build_event_message(
+                        self._replica, historical.ref.key, historical.write, historical.event
+                    )
                     reply.events.append(message)
-                    # The page may end after the event that fills it: events are small compared to a page.
+                    # Exceeding the budget by one event is acceptable, because events are small compared to a page.
                     budget.try_add(message)
                 if len(reply.events) >= page.size or budget.is_full:
                     has_more = bool(walk.pending)
@@ -84,14 +90,21 @@ class NodeHistory(ServicePart):
         return reply
 
 
-def event_message(
+def build_event_message(
     replica: Replica, key: Key, write: Write, event: event_pb2.Event
 ) -> history_pb2.NodeEvent:
-    """Returns an event in the form that clients see."""
+    """Builds the API message for an event.
+
+    Args:
+        replica: The replica whose log provides the event's offset and arrival time.
+        key: The key that the event wrote.
+        write: The event's write, which identifies its origin and author.
+        event: The decoded event.
+    """
     state, ref = replica.state, EventRef(key, write.dot)
-    in_domain = key.subject.startswith("policies/")
+    is_domain_scoped = key.subject.startswith("policies/")
     message = history_pb2.NodeEvent(
-        resource=f"domains/{key.domain}/{key.subject}" if in_domain else key.subject,
+        resource=f"domains/{key.domain}/{key.subject}" if is_domain_scoped else key.subject,
         aspect=key.aspect,
         domain=key.domain,
         controller=write.origin.controller,
@@ -100,7 +113,7 @@ def event_message(
         principal=write.principal,
         request_id=caller_request_id(write.request_id),
         unconfirmed=write.unconfirmed,
-        status=None if key.aspect in HISTORY_ASPECTS else _standing(state, key, write.dot),
+        status=None if key.aspect in HISTORY_ASPECTS else _get_event_status(state, key, write.dot),
         moved_from_domain=event.moved_from.domain,
         report_sequence=event.report_sequence,
     )
@@ -110,22 +123,24 @@ def event_message(
     if offset is not None and time_ms is not None:
         message.log_offset = offset
         set_time(message.receive_time, time_ms)
-    body = getattr(event, key.aspect, None)  # None: only a later release knows what it says.
+    # None if the aspect was introduced by a newer release.
+    body = getattr(event, key.aspect, None)
     if body is not None:
         remove_invalid(body)
         if key.aspect == NODE_ASSIGNMENT:
-            # It can name policies of a domain that the node has left. `Node.steps` has what its viewers may see.
+            # Redact the assignment, which can refer to policies in the node's former domain. `Node.steps` exposes the
+            # parts that viewers may see.
             body = NODE_ASSIGNMENT.message(generation=body.generation)
         if document := MessageToDict(body, preserving_proto_field_name=True):
             message.document.update(document)
     return message
 
 
-def _is_minor(event: event_pb2.Event, min_severity: observation_pb2.EventSeverity) -> bool:
+def _is_below_severity(event: event_pb2.Event, min_severity: observation_pb2.EventSeverity) -> bool:
     return event.HasField("local_event") and event.local_event.severity < min_severity
 
 
-def _standing(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventStatus:
+def _get_event_status(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventStatus:
     home = find_node_home(state, key.subject) if key.subject.startswith("nodes/") else None
     has_moved = home is not None and home.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):
@@ -136,8 +151,10 @@ def _standing(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventSt
     return history_pb2.EVENT_STATUS_CONFLICTING
 
 
-def _newest(state: FederationState, subject: str, aspects: frozenset[str]) -> list[EventRef]:
-    """Returns the current events of a node, in every domain it lived in. The search for older events starts there."""
+def _find_latest_events(
+    state: FederationState, subject: str, aspects: frozenset[str]
+) -> list[EventRef]:
+    """Returns a node's latest events in its current and former domains, from which the history walk starts."""
     return [
         ref
         for domain in subject_domains(state, subject)
@@ -166,13 +183,13 @@ def _encode_refs(refs: list[EventRef]) -> str:
 def _decode_refs(encoded: str, subject: str) -> list[EventRef]:
     """Decodes the event references in a page token. Raises `InvalidWrite`."""
     try:
-        names, numbers = json.loads(encoded)
+        names, entries = json.loads(encoded)
         return [
             EventRef(
                 Key(str(names[domain]), subject, LISTED_ASPECTS[aspect]),
                 Dot(Origin(str(names[controller]), int(incarnation)), int(sequence)),
             )
-            for domain, aspect, controller, incarnation, sequence in numbers
+            for domain, aspect, controller, incarnation, sequence in entries
         ]
     except (ValueError, TypeError, IndexError, KeyError, OverflowError) as error:
         raise invalid_token_error() from error

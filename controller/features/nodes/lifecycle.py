@@ -1,11 +1,13 @@
-"""Writes of a node's lifecycle and of its agent's key. `controller/fleet/lifecycle` decides what is legal."""
+"""RPCs that change a node's lifecycle stage or reset its agent key. `controller/fleet/lifecycle` defines the
+transitions.
+"""
 
 from __future__ import annotations
 
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
-from controller.features.nodes.writes import change_of, write_node
+from controller.features.nodes.writes import prepare_change, write_node
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.decommissioning import decommission_start_ms
@@ -31,7 +33,7 @@ from souverix.v1 import lifecycle_pb2, node_pb2
 
 
 class NodeLifecycle(ServicePart):
-    """The lifecycle transitions of one replica."""
+    """Implements TransitionNode and ResetAgentKey."""
 
     async def transition_node(
         self, request: node_pb2.TransitionNodeRequest, caller: Caller
@@ -42,18 +44,18 @@ class NodeLifecycle(ServicePart):
         if int(request.transition) not in set(LifecycleTrigger):
             raise InvalidField(
                 "transition",
-                f"{request.transition} is none; one of "
-                f"{', '.join(t.name for t in LifecycleTrigger)} is needed",
+                f"{request.transition} is not valid; expected one of: "
+                f"{', '.join(trigger.name for trigger in LifecycleTrigger)}",
             )
         transition = LifecycleTrigger(request.transition)
 
-        def decide(context: WriteContext, node_at: NodeAt) -> None:
-            proposal, domain, subject = context.proposal, node_at.home.domain, node_at.subject
+        def decide(context: WriteContext, location: NodeAt) -> None:
+            proposal, domain, subject = context.proposal, location.home.domain, location.subject
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
             inventory = INVENTORY.read(proposal, domain, subject) or INVENTORY.message()
             hardware = effective_hardware(spec, inventory)
-            attested = ATTESTATION.read(proposal, domain, subject)
+            attestation = ATTESTATION.read(proposal, domain, subject)
             transition_request = TransitionRequest(
                 transition,
                 request.reason,
@@ -63,12 +65,12 @@ class NodeLifecycle(ServicePart):
                 request.hardware if request.HasField("hardware") else None,
                 context.principal,
                 hardware if hardware.ByteSize() else None,
-                verified_ms=verified_ms(attested, proposal.wall_ms),
+                verified_ms=verified_ms(attestation, proposal.wall_ms),
                 overrides_attestation=request.override_attestation,
                 report=ACTUAL_STATE.read(proposal, domain, subject),
             )
-            recorded = LIFECYCLE.read(proposal, domain, subject)
-            new_state = apply_transition(recorded, transition_request, proposal.wall_ms)
+            current_state = LIFECYCLE.read(proposal, domain, subject)
+            new_state = apply_transition(current_state, transition_request, proposal.wall_ms)
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
             context.write(domain, subject, LIFECYCLE, new_state)
@@ -78,15 +80,15 @@ class NodeLifecycle(ServicePart):
                 spec.hardware.CopyFrom(request.hardware)
                 check_node_spec(spec, "hardware")
                 context.write(domain, subject, NODE_SPEC, spec)
-                draft_key_release(context, domain, subject, "the node stands on other hardware")
+                draft_key_release(context, domain, subject, "the node's hardware was replaced")
                 draft_tpm_release(context, domain, subject, proposal.wall_ms)
 
-        change = change_of(self._replica, request, caller, decide)
-        # Replacing the hardware releases the agent's key, like ResetAgentKey. Accepting measurements needs the same
-        # role, so skipping the attestation needs it, too.
+        change = prepare_change(self._replica, request, caller, decide)
+        # Both actions require domain-admin. Replacing hardware releases the agent key, like ResetAgentKey, and skipping
+        # attestation is as sensitive as accepting new measurements.
         if request.override_attestation or transition is LifecycleTrigger.REPLACE_HARDWARE:
-            part = "override_attestation" if request.override_attestation else "REPLACE_HARDWARE"
-            action = f"{method_for_request(request)} with {part}"
+            option = "override_attestation" if request.override_attestation else "REPLACE_HARDWARE"
+            action = f"{method_for_request(request)} with {option}"
             self._replica.authorizer.require(Role.DOMAIN_ADMIN, action, caller, change.domain)
         return await write_node(self._replica, change, caller)
 
@@ -99,20 +101,25 @@ class NodeLifecycle(ServicePart):
         """
         check_text(request.reason, "reason")
         if not request.reason:
-            raise InvalidWrite("giving a key up needs a reason", field="reason")
+            raise InvalidWrite("a reason is required to reset an agent key", field="reason")
 
-        def decide(context: WriteContext, node_at: NodeAt) -> None:
-            if not draft_key_release(context, node_at.home.domain, node_at.subject, request.reason):
+        def decide(context: WriteContext, location: NodeAt) -> None:
+            if not draft_key_release(
+                context, location.home.domain, location.subject, request.reason
+            ):
                 raise WrongState(
-                    f"no key of {node_at.subject} is pinned: the next one offered will be",
-                    subject=node_at.subject,
+                    f"{location.subject} has no pinned agent key to reset; the next key that its agent "
+                    "presents will be pinned",
+                    subject=location.subject,
                 )
 
-        change = change_of(self._replica, request, caller, decide)
+        change = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller)
 
     def _revoke(self, context: WriteContext, domain: str, subject: str, reason: str) -> None:
-        """Revokes a node's certificates, in the same commit as its isolation, if this controller can."""
+        """Revokes a node's certificates in the commit that isolates it, if they were issued within this controller's
+        subtree.
+        """
         if self._replica.credentials is None:
             return
         key, spec = build_node_revocation(
@@ -123,20 +130,20 @@ class NodeLifecycle(ServicePart):
             context._replace(unconfirmed=False).write(*key, spec)
 
     def _check_revoked(self, facts: Facts, domain: str, subject: str) -> None:
-        """Refuses to confirm that a node's certificates are revoked if they are not. Raises `WrongState`.
+        """Raises `WrongState` unless a node's certificates have been revoked since its decommissioning started.
 
-        Without TLS a node has no certificates.
+        The check is skipped without TLS, because nodes then have no certificates.
         """
         if self._replica.credentials is None:
             return
         principal, _ = certificate_owner(facts, domain, subject)
-        began_s = decommission_start_ms(self._replica.histories.of(subject, LIFECYCLE)) // 1000
+        start_s = decommission_start_ms(self._replica.histories.of(subject, LIFECYCLE)) // 1000
         for issuer in self._replica.state.authority.path_of(domain) or (domain,):
             entry = self._replica.revocations.in_force(issuer, identity_subject(principal))
-            if entry is not None and (entry.issued_before_s or 0) >= began_s:
+            if entry is not None and (entry.issued_before_s or 0) >= start_s:
                 return
         raise WrongState(
-            f"the certificates of {subject} have not been revoked since its decommissioning began: souverixctl "
-            f'pki revoke {principal} --domain {domain} --reason "decommissioned"',
+            f"the certificates of {subject} have not been revoked since its decommissioning started; "
+            f'run: souverixctl pki revoke {principal} --domain {domain} --reason "decommissioned"',
             subject=subject,
         )

@@ -1,4 +1,4 @@
-"""Follows facts back through the log, one change at a time."""
+"""Rewinds a set of records through the event log, one change at a time."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from federation.events.identifiers import Dot, Key
 from federation.events.merge import Siblings
 
 
-class Moment(NamedTuple):
-    """When and where a write was committed here, and when it was made. Times are ms since the epoch.
+class WritePosition(NamedTuple):
+    """The position of a write in this controller's history: local commit time, log offset and original write time.
 
-    The last orders what arrives together, as after an outage. The writes of one request share all three.
+    Times are in milliseconds since the epoch. `write_ms` orders writes that arrive in the same commit, for example
+    after an outage. All writes of one request have the same position.
     """
 
     receive_ms: int
@@ -26,59 +27,65 @@ class Moment(NamedTuple):
     write_ms: int
 
 
-#: Before all writes.
-ORIGIN = Moment(0, 0, 0)
+#: Sorts before all writes.
+START_OF_HISTORY = WritePosition(0, 0, 0)
 
 
 @dataclass
-class Period:
-    """The values of some keys during a time in which none of them changed."""
+class StatePeriod:
+    """The values of a set of keys during an interval in which none of them changed."""
 
     reader: HistoryReader
     siblings: dict[Key, Siblings] = field(default_factory=dict)
-    #: The keys whose values of this time are no longer in the log.
+    #: The keys whose values for this period are no longer in the event log.
     lost: set[Key] = field(default_factory=set)
-    #: When the period began.
-    since: Moment = ORIGIN
+    #: The start of the period.
+    since: WritePosition = START_OF_HISTORY
     #: The last write of each key that has a value.
-    _last: dict[Key, tuple[Moment, Dot]] = field(default_factory=dict)
-    _earlier: Period | None = None
+    _last: dict[Key, tuple[WritePosition, Dot]] = field(default_factory=dict)
+    _earlier: StatePeriod | None = None
 
     @classmethod
-    async def at(cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int) -> Period:
-        """Returns the period of a time, in ms since the epoch. Raises `OutOfReach` or `LogError`."""
+    async def at(cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int) -> StatePeriod:
+        """Returns the period that contains `time_ms` (since the epoch). Raises `ReadLimitExceeded` or `LogError`."""
         period = cls(reader)
         await period._rewind({key: reader.present.siblings(key) for key in keys}, time_ms, {})
         return period
 
-    async def earlier(self) -> Period:
-        """Returns the period before. It is read only once. Raises `OutOfReach` or `LogError`."""
+    async def earlier(self) -> StatePeriod:
+        """Returns the preceding period, which is cached after the first call. Raises `ReadLimitExceeded` or
+        `LogError`.
+        """
         if self._earlier is None:
-            undone = {key: dot for key, (moment, dot) in self._last.items() if moment == self.since}
-            period = Period(self.reader, {**self.siblings}, {*self.lost}, _last={**self._last})
-            changed = {key: self.siblings[key] for key in undone}
-            await period._rewind(changed, self.since.receive_ms, undone)
+            dots_to_undo = {
+                key: dot for key, (moment, dot) in self._last.items() if moment == self.since
+            }
+            period = StatePeriod(self.reader, {**self.siblings}, {*self.lost}, _last={**self._last})
+            changed_siblings = {key: self.siblings[key] for key in dots_to_undo}
+            await period._rewind(changed_siblings, self.since.receive_ms, dots_to_undo)
             self._earlier = period
         return self._earlier
 
     async def _rewind(
-        self, later: dict[Key, Siblings], time_ms: int, undone: dict[Key, Dot]
+        self, later_siblings: dict[Key, Siblings], time_ms: int, dots_to_undo: dict[Key, Dot]
     ) -> None:
         reader = self.reader
-        for number, (key, siblings) in enumerate(later.items()):
-            if number % KEYS_PER_SLICE == 0:
+        for index, (key, siblings) in enumerate(later_siblings.items()):
+            if index % KEYS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-            missing = reader.missing
-            writes = await siblings_at(reader, key, time_ms, siblings, undone.get(key))
-            if reader.missing > missing:
+            missing_before = reader.missing
+            writes = await siblings_at(reader, key, time_ms, siblings, dots_to_undo.get(key))
+            if reader.missing > missing_before:
                 self.lost.add(key)
                 writes = ()
             self.siblings[key] = writes
             self._last.pop(key, None)
             if writes:
-                self._last[key] = max((self._moment(key, each), each.dot) for each in writes)
-        self.since = max((moment for moment, _ in self._last.values()), default=ORIGIN)
+                self._last[key] = max((self._moment(key, write), write.dot) for write in writes)
+        self.since = max((moment for moment, _ in self._last.values()), default=START_OF_HISTORY)
 
-    def _moment(self, key: Key, write: Write) -> Moment:
+    def _moment(self, key: Key, write: Write) -> WritePosition:
         reader, ref = self.reader, EventRef(key, write.dot)
-        return Moment(reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.stamp))
+        return WritePosition(
+            reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.stamp)
+        )

@@ -1,5 +1,6 @@
-"""Reads of nodes: one node, lists with filters, and watches. Writes are in `writes`, `batches` and `lifecycle`; the
-past of a node is in `history`.
+"""RPCs that get, list and watch nodes.
+
+See `writes`, `batches` and `lifecycle` for node writes, and `history` for a node's events.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ import numpy as np
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
-from controller.features.nodes.basic_view import fill_basic, keep_basic
+from controller.features.nodes.basic_view import fill_basic_view, reduce_to_basic_view
 from controller.features.nodes.causes import sources_by_path
-from controller.features.nodes.clusters import Members, members_of
+from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
 from controller.fleet.assignment.record import describe_steps
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.desired.change_rules import check_change_allowed
@@ -78,12 +79,12 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.v1 import drift_pb2, node_pb2, reads_pb2
 
-#: Composes a node from its facts in an empty message, like `fill_node`.
-Fill = Callable[[node_pb2.Node, Any, NodeAt, Freshness], None]
+#: A function that fills an empty Node message from the node's records, like `fill_node`.
+NodeFiller = Callable[[node_pb2.Node, Any, NodeAt, Freshness], None]
 
 
 class NodeReads(ServicePart):
-    """The reads of one replica."""
+    """Implements GetNode, ListNodes and WatchNodes."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
@@ -92,7 +93,7 @@ class NodeReads(ServicePart):
     async def get_node(
         self, request: node_pb2.GetNodeRequest, caller: Caller
     ) -> node_pb2.GetNodeResponse:
-        """Returns one node, now or as it was known at a past time."""
+        """Returns a node. Supports point-in-time queries with `as_of_time`."""
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         facts: Facts = self._replica.state
@@ -105,8 +106,8 @@ class NodeReads(ServicePart):
                 self._replica.authorizer.check_domain(
                     method_for_request(request), caller, past_home.domain
                 )
-        with_drift = _wants_drift(request.read_mask)
-        node = whole_node(facts, subject, freshness, with_drift=with_drift)
+        with_drift = _needs_drift(request.read_mask)
+        node = build_full_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
             local_events = self._replica.histories.of(subject, LOCAL_EVENT)
             fill_update_history(node, (write.body() for write in local_events))
@@ -120,43 +121,50 @@ class NodeReads(ServicePart):
             transitions = sorted({*transitions, LifecycleTrigger.RECOVER})
         return node_pb2.GetNodeResponse(
             node=apply_read_mask(request.read_mask, node),
-            allowed_transitions=[f"LIFECYCLE_TRANSITION_{each.name}" for each in transitions],
+            allowed_transitions=[f"LIFECYCLE_TRANSITION_{trigger.name}" for trigger in transitions],
         )
 
     def _explain_waits(self, node: node_pb2.Node, freshness: Freshness) -> None:
-        """Says what the node is waiting for in each rollout. Waves select nodes by their rows, not by their facts."""
+        """Explains why the node is waiting in each rollout. Uses the read model, because waves select nodes from it."""
         nodes = self._replica.nodes
-        waits = [e for e in node.drift.delays if e.reason == drift_pb2.DELAY_REASON_ROLLOUT]
-        row = nodes.read_now(node.name) if waits else None
-        for delay in waits:
+        rollout_delays = [
+            candidate
+            for candidate in node.drift.delays
+            if candidate.reason == drift_pb2.DELAY_REASON_ROLLOUT
+        ]
+        row = nodes.read_now(node.name) if rollout_delays else None
+        for delay in rollout_delays:
             if not freshness.schedules(node.domain) and freshness.is_disconnected(node.domain):
                 delay.reason = drift_pb2.DELAY_REASON_CONNECTION
-                delay.message += f", as far as is known: domain {node.domain} is disconnected"
+                delay.message += f" (last known state; domain {node.domain} is disconnected)"
             elif row is not None and nodes.columns.explain_wait:
                 nodes.columns.explain_wait(row, freshness.now_ms, delay)
 
     def _fill_pending_rollouts(self, node: node_pb2.Node, now_ms: int) -> None:
         state, nodes = self._replica.state, self._replica.nodes
-        count = nodes.columns.pending_rollouts
+        count_pending = nodes.columns.pending_rollouts
         path = path_to(state, node.domain)
-        if count and any(
-            each for d in path for kind in ("runs", "jobs") for each in state.subjects_of(d, kind)
+        if count_pending and any(
+            subject
+            for domain in path
+            for kind in ("runs", "jobs")
+            for subject in state.subjects_of(domain, kind)
         ):
             nodes.update_now([node.name])
             row = nodes.columns.ids.row_of(node.id)
-            if row is not None and (pending := count(np.array([row]), now_ms).item()):
+            if row is not None and (pending := count_pending(np.array([row]), now_ms).item()):
                 node.connectivity.sync_debt.backlog.pending_rollouts = pending
 
     async def list_nodes(
         self, request: node_pb2.ListNodesRequest, caller: Caller
     ) -> node_pb2.ListNodesResponse:
-        """Returns a page of nodes, now or as they were known at a past time."""
+        """Returns a page of nodes. Supports point-in-time queries with `as_of_time`."""
         replica, query = self._replica, NodeQuery(self._replica, request)
         page = _NodePage(query, request)
         if request.include_members:
             await replica.nodes.caught_up()
-            sees = replica.authorizer.sees(caller)
-            query.members = await members_of(replica, query.domains(), sees)
+            is_visible = replica.authorizer.sees(caller)
+            query.members = await find_cluster_members(replica, query.domains(), is_visible)
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
             facts, columns = await columns_at(replica, query.domains(), time_ms)
@@ -167,7 +175,7 @@ class NodeReads(ServicePart):
             return reply
         view_freshness = await replica.nodes.caught_up()
         freshness = current_freshness(replica)
-        snapshot = snapshot_of(replica, freshness, query.domains())
+        snapshot = take_node_snapshot(replica, freshness, query.domains())
         subjects = replica.nodes.outdated() if page.is_basic else None
         outdated = None if subjects is None else set(subjects)
         reply = page.answer(replica.state, snapshot, freshness, self._node_cache.fill, outdated)
@@ -190,7 +198,7 @@ class NodeReads(ServicePart):
                 view.explain_removal(reply, replica.authorizer.sees(caller))
             elif request.read_mask.paths and not reply.bookmark:
                 apply_read_mask_in_place(request.read_mask, reply.changed)
-                # Leave out changes that the mask hides.
+                # Skip changes that affect only fields outside the read mask.
                 digest = hash(reply.changed.SerializeToString(deterministic=True))
                 if sent_digests.get(step.item) == digest:
                     continue
@@ -198,45 +206,59 @@ class NodeReads(ServicePart):
             yield reply
 
 
-def whole_node(
+def build_full_node(
     facts: Facts, subject: str, freshness: Freshness, *, with_drift: bool = True
 ) -> node_pb2.Node:
-    """Returns a node with its effective desired state and its drift in detail. Raises `NotFound`."""
-    node_at = require_node(facts, subject)
-    node = compose_node(facts, node_at, freshness)
+    """Builds the full view of a node, including its effective desired state.
+
+    Args:
+        facts: The current or historical state to read.
+        subject: The node's resource name, "nodes/{id}".
+        freshness: The query time, and how current this controller's data about each domain is.
+        with_drift: Whether to compute the node's detailed drift.
+
+    Raises:
+        NotFound: If the node does not exist.
+    """
+    location = require_node(facts, subject)
+    node = compose_node(facts, location, freshness)
     analyzer = DriftAnalyzer(facts, freshness.now_ms)
     assignments = analyzer.assignments(node.domain)
-    assigned, supply_policy = assignments.of(subject), assignments.supply_policy
-    effective = assigned.desired
+    assignment, supply_policy = assignments.of(subject), assignments.supply_policy
+    effective = assignment.desired
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
     versions = target_versions(effective.desired, node.spec.component_type, node.actual_state)
     fill_target_versions(node, versions)
     node.effective_desired_state.decided_by.update(sources_by_path(effective))
-    node.assigned_revisions.update({e.name: e.revision for e in assigned.effective.policies})
+    node.assigned_revisions.update(
+        {policy.name: policy.revision for policy in assignment.effective.policies}
+    )
     node.steps.extend(describe_steps(facts, node.domain, subject))
-    verdict = check_change_allowed(facts, node_at.home.domain, subject, effective, freshness.now_ms)
+    verdict = check_change_allowed(
+        facts, location.home.domain, subject, effective, freshness.now_ms
+    )
     if verdict.reasons:
         blocker = node.effective_desired_state.change_blocker
         blocker.reasons.extend(verdict.reasons)
         if verdict.until_ms is not None:
             set_time(blocker.end_time, verdict.until_ms)
-    for (source, declared), version in sorted(effective.held_back.items()):
+    for (source, field), version in sorted(effective.held_back.items()):
         node.effective_desired_state.held_back.add(
             version=version,
             declared_by=source,
-            reason=supply_policy.coverage(node_at.home.domain, version, declared.component).message,
-            component=declared.component,
+            reason=supply_policy.coverage(location.home.domain, version, field.component).message,
+            component=field.component,
         )
-    for declared, version in get_declared_versions(effective.desired).items():
+    for field, version in get_declared_versions(effective.desired).items():
         release = resolve_node_release(
-            supply_policy, node.domain, subject, declared.component, version
+            supply_policy, node.domain, subject, field.component, version
         )
         if release is not None and release.rejection:
             node.effective_desired_state.held_back.add(
                 version=version,
-                declared_by=effective.decided_by[str(declared)],
+                declared_by=effective.decided_by[str(field)],
                 reason=release.rejection,
-                component=declared.component,
+                component=field.component,
             )
     fill_artifacts(node, supply_policy)
     node.supply_chain.hardware_check.CopyFrom(check_hardware(node.spec, node.inventory))
@@ -244,7 +266,7 @@ def whole_node(
     fill_trust_chain(node, facts, freshness.now_ms)
     explain_unknown(node.connectivity, node.domain)
     if with_drift:
-        drift = analyzer.drift_of(node_at)
+        drift = analyzer.drift_of(location)
         until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
@@ -254,44 +276,44 @@ def whole_node(
     return node
 
 
-class NodeSelection:
+class NodeSelector:
     """Selects nodes by domain and filter. Raises `InvalidWrite` or `NotFound` for an invalid request."""
 
     def __init__(self, replica: Replica, request: Any) -> None:
         self._scope = DomainScope(replica, request)
         self.holds = self._scope.holds
-        #: Nodes that count although they live in other domains.
-        self.members: Members | None = None
+        #: Cluster members to include even though they are in other domains.
+        self.members: ClusterMembers | None = None
         text, for_change = request.filter, getattr(request, "for_change", False)
         self._filter = compile_filter(text, for_change=for_change) if text else all_of(())
 
     def domains(self) -> list[str]:
-        """Returns the domains in which the nodes may live."""
+        """Returns the domains that can contain matching nodes."""
         domains = self._scope.domains()
         return domains if self.members is None else [*self.members.domains.union(domains)]
 
     def matching(self, snapshot: Snapshot) -> Mask:
-        """Returns the rows of the matching nodes."""
+        """Returns a mask of the matching node rows."""
         mask = snapshot.columns.in_domains(set(self._scope.domains()))
         if self.members is not None:
             mask |= self.members.mask(snapshot.columns)
         return mask & self._filter(snapshot, ALL_ROWS)
 
     def matches(self, snapshot: Snapshot, row: int) -> bool:
-        """Tells whether the node in a row matches, in whatever domain it lives."""
+        """Returns whether the node in `row` matches the filter, regardless of its domain."""
         return bool(self._filter(snapshot, np.array([row]))[0])
 
 
-class NodeQuery(NodeSelection):
-    """Selects the nodes of a list or a watch, and what is shown of them."""
+class NodeQuery(NodeSelector):
+    """The node selection and read mask of a list or watch request."""
 
     def __init__(self, replica: Replica, request: Any) -> None:
         super().__init__(replica, request)
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
-        self.shows_drift = _wants_drift(request.read_mask)
+        self.shows_drift = _needs_drift(request.read_mask)
 
     def complete(self, node: node_pb2.Node, summary: NodeSummary, freshness: Freshness) -> None:
-        """Fills in the target versions, and the drift without details. Removes certificates, which are long."""
+        """Fills in a node's target versions and drift summary, and removes its certificates to save space."""
         if node.HasField("agent_key") and node.agent_key.encryption_key.certificates:
             node.agent_key.encryption_key.ClearField("certificates")
         fill_target_versions(node, summary.target_versions)
@@ -323,7 +345,7 @@ class NodeQuery(NodeSelection):
 
 
 class _NodePage:
-    """The page of nodes that a request asks for. Raises `InvalidWrite` for an invalid order or token."""
+    """Builds one page of a node list. Raises `InvalidWrite` for an invalid sort order or page token."""
 
     def __init__(self, query: NodeQuery, request: node_pb2.ListNodesRequest) -> None:
         self._query = query
@@ -339,13 +361,13 @@ class _NodePage:
         facts: Facts,
         snapshot: Snapshot,
         freshness: Freshness,
-        fill: Fill,
+        fill: NodeFiller,
         outdated: Container[str] | None = None,
     ) -> node_pb2.ListNodesResponse:
-        """Returns the page. The columns must have been made from the same facts.
+        """Builds the response. `snapshot` must be derived from `facts`.
 
-        With `outdated`, the subjects whose rows are not up to date, the BASIC view of all others comes from the
-        columns.
+        `outdated` contains the subjects whose rows are stale. If it is given, the BASIC view of all other nodes is
+        built directly from the columns.
         """
         matching = self._query.matching(snapshot)
         rows = next_rows(snapshot, matching, self._order, self._after, self._page.size + 1).tolist()
@@ -357,32 +379,32 @@ class _NodePage:
             rows.pop()
             reply.next_page_token = self._token_after(snapshot, rows[-1])
         summaries = snapshot.columns.summaries(np.array(rows, np.int64))
-        doubts = [] if self.is_basic else snapshot.doubts(np.array(rows, np.int64)).tolist()
+        trust_flags = [] if self.is_basic else snapshot.doubts(np.array(rows, np.int64)).tolist()
         budget = PageBudget()
-        for number, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
+        for index, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
             node_id = snapshot.columns.ids.id_of(row)
             subject = f"nodes/{node_id}"
-            # Leave out nodes that were deleted after the row was read.
+            # Skip nodes that were deleted after the row was read.
             if summary is None:
                 continue
             if outdated is not None and subject not in outdated and not summary.conflicted:
                 node = reply.nodes.add()
-                fill_basic(node, node_id, summary, freshness)
-            elif (node_at := find_node(facts, subject)) is not None:
+                fill_basic_view(node, node_id, summary, freshness)
+            elif (location := find_node(facts, subject)) is not None:
                 node = reply.nodes.add()
-                fill(node, facts, node_at, freshness)
+                fill(node, facts, location, freshness)
                 self._query.complete(node, summary, freshness)
                 if self.is_basic:
-                    keep_basic(node)
+                    reduce_to_basic_view(node)
                 else:
-                    node.trust.MergeFrom(build_trust_message(doubts[number]))
+                    node.trust.MergeFrom(build_trust_message(trust_flags[index]))
                     node.trust.key_storage = summary.key_storage  # type: ignore[assignment]
             else:
                 continue
             apply_read_mask_in_place(self._read_mask, node)
             if not budget.try_add(node):
                 del reply.nodes[-1]
-                reply.next_page_token = self._token_after(snapshot, rows[number - 1])
+                reply.next_page_token = self._token_after(snapshot, rows[index - 1])
                 break
         return reply
 
@@ -391,7 +413,7 @@ class _NodePage:
 
 
 class _NodeView:
-    """The nodes of a watch, by subject. With `resumes`, it must also report nodes that are no longer visible."""
+    """The watch view of nodes, identified by subject. A resumed watch also reports nodes that are no longer visible."""
 
     def __init__(self, replica: Replica, query: NodeQuery, *, resumes: bool) -> None:
         self._replica = replica
@@ -400,23 +422,33 @@ class _NodeView:
         self._resumes = resumes
 
     def items(self) -> Iterable[str]:
-        """Returns the subjects that may be visible, by id; if the watch resumes, all ever known in the domains."""
+        """Returns the sorted subjects that may match. A resumed watch gets all current and former nodes of the
+        domains.
+        """
         nodes = self._replica.nodes
         pending = nodes.pending()
         if self._resumes or pending is None:
             domains = self._query.domains()
-            return sorted({s for d in domains for s in self._state.subjects_of(d, "nodes")})
-        snapshot = snapshot_of(
+            return sorted(
+                {
+                    subject
+                    for domain in domains
+                    for subject in self._state.subjects_of(domain, "nodes")
+                }
+            )
+        snapshot = take_node_snapshot(
             self._replica, current_freshness(self._replica), self._query.domains()
         )
         rows = np.flatnonzero(self._query.matching(snapshot))
-        matching = (f"nodes/{each.decode()}" for each in nodes.columns.ids.column(rows).tolist())
+        matching = (
+            f"nodes/{node_id.decode()}" for node_id in nodes.columns.ids.column(rows).tolist()
+        )
         return sorted({*matching, *pending})
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the nodes that a commit changed, including those whose computed values changed.
 
-        A move writes in both domains, so a node that leaves is among them.
+        This covers nodes that move out of scope, because a move writes to both the old and the new domain.
         """
         return (
             key.subject
@@ -427,7 +459,9 @@ class _NodeView:
         )
 
     def keys(self, item: str) -> Iterator[Key]:
-        """Yields the keys of the node, in every domain it lived in, and of the policies that may govern it."""
+        """Yields the node's keys in its current and former domains, and the keys of the policies that may
+        apply to it.
+        """
         for domain in subject_domains(self._state, item):
             for aspect in NODE_ASPECTS:
                 yield Key(domain, item, aspect)
@@ -436,27 +470,29 @@ class _NodeView:
 
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""
-        node_at = find_node(self._state, item)
-        if node_at is None or not self._query.holds(node_at.home.domain):
+        location = find_node(self._state, item)
+        if location is None or not self._query.holds(location.home.domain):
             return None
         nodes = self._replica.nodes
         row = nodes.read_now(item)
         freshness = current_freshness(self._replica)
-        snapshot = snapshot_of(self._replica, freshness, [node_at.home.domain])
+        snapshot = take_node_snapshot(self._replica, freshness, [location.home.domain])
         summary = nodes.columns.summary(row) if row is not None else None
         if row is None or summary is None or not self._query.matches(snapshot, row):
             return None
-        node = compose_node(self._state, node_at, freshness)
+        node = compose_node(self._state, location, freshness)
         self._query.complete(node, summary, freshness)
         fill_trust(node, self._state, freshness)
         return node
 
-    def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: DomainVisibility) -> None:
+    def explain_removal(
+        self, reply: node_pb2.WatchNodesResponse, is_visible: DomainVisibility
+    ) -> None:
         """Fills in why a node is no longer visible."""
         home = find_node_home(self._state, reply.deleted)
         if home is not None and not self._query.holds(home.domain):
             reply.cause = reads_pb2.REMOVAL_CAUSE_MOVED
-            reply.moved_to_domain = home.domain if sees(home.domain) else ""
+            reply.moved_to_domain = home.domain if is_visible(home.domain) else ""
         elif find_node(self._state, reply.deleted) is None:
             reply.cause = reads_pb2.REMOVAL_CAUSE_DELETED
         else:
@@ -464,17 +500,19 @@ class _NodeView:
 
 
 def fill_freshness(field: reads_pb2.ReadModelFreshness, view_freshness: ViewFreshness) -> None:
-    """Fills in how far the columns are behind the log."""
+    """Fills in how far the read model lags behind the event log."""
     field.next_offset = view_freshness.next_offset
     field.pending_node_count = view_freshness.pending
 
 
-def snapshot_of(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:
-    """Returns a current snapshot of the columns, for answers about some domains."""
+def take_node_snapshot(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:
+    """Returns a current snapshot of the node read model, for queries about `domains`."""
     return Snapshot(replica.nodes.columns, freshness.now_ms, freshness.cut_off(domains))
 
 
-def _wants_drift(mask: Any) -> bool:
-    """Tells whether a read of nodes needs their drift. The sync debt and a caveat follow from it."""
+def _needs_drift(mask: Any) -> bool:
+    """Returns whether a read mask selects drift or a field derived from it (sync debt or the last-known-good
+    caveat).
+    """
     parts = ("*", "drift", "connectivity", "last_known_good")
     return not mask.paths or any(path.partition(".")[0] in parts for path in mask.paths)

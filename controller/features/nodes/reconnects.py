@@ -1,4 +1,4 @@
-"""Shows the progress of nodes that reconnect and replay their reports."""
+"""Reports the progress of nodes that are replaying buffered reports after reconnecting."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from souverix.v1 import node_pb2, reconnect_pb2
 
 
 class Reconnects(ServicePart):
-    """The replays on the links of this replica. Only the elected leader has links."""
+    """Implements ListReconnects. Only the leader can serve it, because only the leader has node links."""
 
     def __init__(self, replica: Replica, link_manager: LinkManager) -> None:
         super().__init__(replica)
@@ -33,26 +33,29 @@ class Reconnects(ServicePart):
         check_domain_filter(request.domain)
         if request.node:
             check_id(request.node, "node")
-        within = self._replica.state.authority.is_within
+        is_within = self._replica.state.authority.is_within
         replays = {
             replay.node: replay
             for replay in self._link_manager.replays
             if (not request.node or replay.node == request.node)
-            and (not request.domain or within(replay.domain, request.domain))
+            and (not request.domain or is_within(replay.domain, request.domain))
             and not (request.running_only and replay.ended_s is not None)
         }
-        deferred = self._link_manager.admission.waiting
+        deferred_count = self._link_manager.admission.waiting
         return paginate(
-            request, sorted(replays), lambda node: _message(replays[node]), deferred_nodes=deferred
+            request,
+            sorted(replays),
+            lambda node: _to_reconnect_message(replays[node]),
+            deferred_nodes=deferred_count,
         )
 
 
-def _message(replay: ReplayStatus) -> reconnect_pb2.Reconnect:
+def _to_reconnect_message(replay: ReplayStatus) -> reconnect_pb2.Reconnect:
     now_s, now_ms = time.monotonic(), wall_clock_ms()
 
-    def date(at_s: float) -> Timestamp:
-        """Converts a monotonic time of this process."""
-        return timestamp(now_ms + int((at_s - now_s) * 1000))
+    def to_timestamp(monotonic_s: float) -> Timestamp:
+        """Converts a monotonic time to a wall clock timestamp."""
+        return timestamp(now_ms + int((monotonic_s - now_s) * 1000))
 
     message = reconnect_pb2.Reconnect(
         node=replay.node,
@@ -61,7 +64,7 @@ def _message(replay: ReplayStatus) -> reconnect_pb2.Reconnect:
         reports_total=replay.total,
         reports_staged=replay.staged,
         reports_applied=replay.applied,
-        start_time=date(replay.began_s),
+        start_time=to_timestamp(replay.began_s),
         resumed_reports=replay.resumed,
         reason=replay.reason,
         rate_per_s=replay.rate_per_s(now_s),
@@ -70,8 +73,8 @@ def _message(replay: ReplayStatus) -> reconnect_pb2.Reconnect:
     until_s = now_s if replay.ended_s is None else replay.ended_s
     message.elapsed.FromMilliseconds(int((until_s - replay.began_s) * 1000))
     if replay.ended_s is not None:
-        message.end_time.CopyFrom(date(replay.ended_s))
+        message.end_time.CopyFrom(to_timestamp(replay.ended_s))
     elif message.HasField("rate_per_s"):
         remaining_s = max(0, replay.total - replay.arrived) / message.rate_per_s
-        message.estimated_end_time.CopyFrom(date(now_s + remaining_s))
+        message.estimated_end_time.CopyFrom(to_timestamp(now_s + remaining_s))
     return message

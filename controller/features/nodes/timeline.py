@@ -1,4 +1,4 @@
-"""Derives what happened to a node by comparing its facts before and after a change. Nothing of it is stored."""
+"""Derives timeline events by comparing a node's records before and after each change. The events are not stored."""
 
 from __future__ import annotations
 
@@ -28,31 +28,37 @@ from souverix.known_good import OPEN_UPDATE_STATES, started_updates
 from souverix.v1 import drift_pb2, history_pb2, node_pb2
 from souverix.v1.history_pb2 import TimelineEvent
 
-#: Most fields that an event names. It is one line of a table.
-MAX_NAMED: Final = 5
+#: Maximum number of fields listed in an event, which must fit in one table row.
+MAX_LISTED: Final = 5
 
-#: Most updates of a component that are compared, each with each. Agents report three.
+#: Maximum number of updates per component to compare pairwise. Agents report three.
 MAX_UPDATES: Final = 8
 
-_NO_INPUT_OF_DRIFT: Final = (ATTESTATION, LIFECYCLE, LINK_STATE, LOCAL_EVENT)
+_NON_DRIFT_ASPECTS: Final = (ATTESTATION, LIFECYCLE, LINK_STATE, LOCAL_EVENT)
 
 
 @dataclass
-class PastNode:
-    """A node from `since_ms` to `until_ms` (ms since the epoch), during which its facts did not change."""
+class HistoricalNode:
+    """A node's state from `since_ms` to `until_ms` (since the epoch), an interval in which its records did not
+    change.
+    """
 
     facts: Facts
-    #: None: it did not exist, or not in the domains that are asked for.
+    #: The node's location, or None if it did not exist in the requested domains.
     at: NodeAt | None
     since_ms: int
     until_ms: int
-    #: The aspects, also of policies and releases, whose values of this time are no longer known.
+    #: The node, policy and release aspects whose values for this interval are no longer in the event log.
     lost: Collection[Aspect]
 
     def write(self, aspect: Aspect[B]) -> Write[B] | None:
         """Returns the winning write of an aspect, or None."""
-        at = self.at
-        return None if at is None else self.facts.winner(Key(at.home.domain, at.subject, aspect))
+        location = self.at
+        return (
+            None
+            if location is None
+            else self.facts.winner(Key(location.home.domain, location.subject, aspect))
+        )
 
     def value(self, aspect: Aspect[B]) -> B | None:
         """Returns the value of an aspect, or None."""
@@ -61,12 +67,12 @@ class PastNode:
 
     @property
     def is_drift_lost(self) -> bool:
-        """Tells whether something is no longer known from which drift is computed."""
-        return any(aspect not in _NO_INPUT_OF_DRIFT for aspect in self.lost)
+        """Whether an input to the drift computation is no longer in the event log."""
+        return any(aspect not in _NON_DRIFT_ASPECTS for aspect in self.lost)
 
     @cached_property
     def drifts(self) -> list[NodeDrift]:
-        """The drift at the start, and whenever time alone could change it. Empty if it is not known."""
+        """The drift at the start of the interval and at each time it could change without a write. Empty if unknown."""
         drifts, time_ms = [], self.since_ms
         while self.at is not None and not self.is_drift_lost and time_ms <= self.until_ms:
             drifts.append(DriftAnalyzer(self.facts, time_ms).drift_of(self.at))
@@ -74,28 +80,28 @@ class PastNode:
         return drifts
 
 
-def drift_events(old: NodeDrift | None, new: NodeDrift) -> Iterator[TimelineEvent]:
-    """Yields an event if the state of the drift has changed. `old` is None for a new node."""
-    before = drift_pb2.DRIFT_STATE_UNKNOWN if old is None else old.state
-    if new.state == before:
+def compare_drift(old: NodeDrift | None, new: NodeDrift) -> Iterator[TimelineEvent]:
+    """Yields an event if the drift state changed. `old` is None for a new node."""
+    previous_state = drift_pb2.DRIFT_STATE_UNKNOWN if old is None else old.state
+    if new.state == previous_state:
         return
     fields = {
-        "differs": [each.field for each in new.objects],
-        "not known": new.unknown,
-        "waived": [each.field for each, _ in new.waived],
+        "differs": [item.field for item in new.objects],
+        "unknown": new.unknown,
+        "waived": [item.field for item, _ in new.waived],
     }
     yield TimelineEvent(
-        previous_state=enum_name(drift_pb2.DriftState.DESCRIPTOR, before),
+        previous_state=enum_name(drift_pb2.DriftState.DESCRIPTOR, previous_state),
         state=enum_name(drift_pb2.DriftState.DESCRIPTOR, new.state),
         text="; ".join(
-            f"{word}: {summarize_names(names, MAX_NAMED)}"
-            for word, names in fields.items()
+            f"{label}: {summarize_names(names, MAX_LISTED)}"
+            for label, names in fields.items()
             if names
         ),
     )
 
 
-def _drift(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
+def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     if (
         new.at is None
         and old.drifts
@@ -107,20 +113,20 @@ def _drift(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
             text="deleted or moved",
         )
     elif new.drifts and not old.is_drift_lost:
-        yield from drift_events(old.drifts[-1] if old.drifts else None, new.drifts[0])
+        yield from compare_drift(old.drifts[-1] if old.drifts else None, new.drifts[0])
 
 
-def _written(old: PastNode, new: PastNode, aspect: Aspect[B]) -> Write[B] | None:
-    """Returns the write of an aspect that has come into force, unless a move has only copied it."""
+def _find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) -> Write[B] | None:
+    """Returns an aspect's new winning write, or None if it is unchanged or was merely copied by a move."""
     write = new.write(aspect)
     if new.at is None or write is None or write.event().HasField("moved_from"):
         return None
-    before = old.facts.winner(Key(new.at.home.domain, write.subject, aspect))
-    return None if before is not None and before.dot == write.dot else write
+    previous_write = old.facts.winner(Key(new.at.home.domain, write.subject, aspect))
+    return None if previous_write is not None and previous_write.dot == write.dot else write
 
 
-def _recorded(node: PastNode, write: Write[Any], field: str) -> TimelineEvent:
-    """Returns the event of a recorded transition. `field` has its state."""
+def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str) -> TimelineEvent:
+    """Builds the event for a recorded transition. `field` is the name of the state field in the write's body."""
     body = write.body()
     return TimelineEvent(
         previous_state=enum_field_name(body, f"previous_{field}"),
@@ -131,19 +137,19 @@ def _recorded(node: PastNode, write: Write[Any], field: str) -> TimelineEvent:
     )
 
 
-def _phase(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
+def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     before, after = (
         None if recorded is None else display_lifecycle(recorded, node.value(ACTUAL_STATE))
         for node, recorded in ((old, old.value(LIFECYCLE)), (new, new.value(LIFECYCLE)))
     )
     if after is None:
         return
-    if (write := _written(old, new, LIFECYCLE)) is not None:
-        event = _recorded(new, write, "phase")
+    if (write := _find_new_write(old, new, LIFECYCLE)) is not None:
+        event = _build_transition_event(new, write, "phase")
         event.text = "; ".join(filter(None, dict.fromkeys((after.state, event.text, after.reason))))
     elif before is not None and before.phase != after.phase and ACTUAL_STATE not in old.lost:
         is_derived = after != new.value(LIFECYCLE)
-        event = TimelineEvent(text=after.reason if is_derived else "its updates have ended")
+        event = TimelineEvent(text=after.reason if is_derived else "no updates are in progress")
     else:
         return
     event.state = enum_field_name(after, "phase")
@@ -152,18 +158,20 @@ def _phase(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
     yield event
 
 
-def _connectivity(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
-    if (write := _written(old, new, LINK_STATE)) is not None:
-        yield _recorded(new, write, "mode")
+def _derive_connectivity_events(
+    old: HistoricalNode, new: HistoricalNode
+) -> Iterator[TimelineEvent]:
+    if (write := _find_new_write(old, new, LINK_STATE)) is not None:
+        yield _build_transition_event(new, write, "mode")
 
 
-def _attestation(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
-    if (write := _written(old, new, ATTESTATION)) is not None and not write.body().renewal:
-        yield _recorded(new, write, "state")
+def _derive_attestation_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
+    if (write := _find_new_write(old, new, ATTESTATION)) is not None and not write.body().renewal:
+        yield _build_transition_event(new, write, "state")
 
 
-def _local(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
-    if (write := _written(old, new, LOCAL_EVENT)) is not None:
+def _derive_local_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
+    if (write := _find_new_write(old, new, LOCAL_EVENT)) is not None:
         event = write.body()
         values = (f"{name}={value}" for name, value in sorted(event.values.items()))
         yield TimelineEvent(
@@ -173,62 +181,78 @@ def _local(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
         )
 
 
-def _updates(old: PastNode, new: PastNode) -> Iterator[TimelineEvent]:
-    if ACTUAL_STATE in old.lost or _written(old, new, ACTUAL_STATE) is None:
+def _derive_update_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
+    if ACTUAL_STATE in old.lost or _find_new_write(old, new, ACTUAL_STATE) is None:
         return
     before, after = (
         {}
         if report is None
-        else {each.name: started_updates(each)[:MAX_UPDATES] for each in report.components}
+        else {
+            component.name: started_updates(component)[:MAX_UPDATES]
+            for component in report.components
+        }
         for report in (old.value(ACTUAL_STATE), new.value(ACTUAL_STATE))
     )
     for name in sorted({*before, *after}):
-        for update, state, time in _update_steps(before.get(name, []), after.get(name, [])):
+        for update, state, time in _compare_updates(before.get(name, []), after.get(name, [])):
             reason = f": {update.reason}" if update.reason and state != "STARTED" else ""
             text = format_update(name, update) + reason
             yield TimelineEvent(component=name, state=state, text=text, event_time=time)
 
 
-def _update_steps(
+def _compare_updates(
     before: list[node_pb2.ComponentUpdate], after: list[node_pb2.ComponentUpdate]
 ) -> Iterator[tuple[node_pb2.ComponentUpdate, str, Timestamp | None]]:
-    """Yields the updates of a component that began or ended between two reports, newest first, with word and time."""
-    ended = [each.start_time for each in before if each.state not in OPEN_UPDATE_STATES]
-    begun = [each for each in before if each.state in OPEN_UPDATE_STATES]
-    starts = [each.start_time for each in after]
-    # A report has room for few updates. One behind all known ones is an old one that has come back into it.
-    known = [starts.index(each.start_time) for each in before if each.start_time in starts]
-    for update in after[: max(known, default=len(after)) + 1]:
-        if update.start_time in ended:
+    """Yields (update, state, time) for each component update that started or finished between two reports, newest
+    first.
+    """
+    finished_starts = [
+        previous.start_time for previous in before if previous.state not in OPEN_UPDATE_STATES
+    ]
+    running_updates = [previous for previous in before if previous.state in OPEN_UPDATE_STATES]
+    current_starts = [current.start_time for current in after]
+    # A report includes only a few updates. An entry listed after all known entries is an old update that has
+    # reappeared.
+    known_indexes = [
+        current_starts.index(previous.start_time)
+        for previous in before
+        if previous.start_time in current_starts
+    ]
+    for update in after[: max(known_indexes, default=len(after)) + 1]:
+        if update.start_time in finished_starts:
             continue
         if update.state not in OPEN_UPDATE_STATES:
             yield update, enum_field_name(update, "state"), update.update_time
-        if all(each.start_time != update.start_time for each in begun):
+        if all(previous.start_time != update.start_time for previous in running_updates):
             yield update, "STARTED", update.start_time
-    for update in begun:
-        if update.start_time not in starts:
+    for update in running_updates:
+        if update.start_time not in current_starts:
             yield update, "NO_LONGER_REPORTED", None
 
 
-def change_time(old: PastNode, new: PastNode) -> Timestamp | None:
-    """Returns the time of the report that came between two periods, by the node's clock; None if there is none."""
-    write = _written(old, new, ACTUAL_STATE)
+def find_report_time(old: HistoricalNode, new: HistoricalNode) -> Timestamp | None:
+    """Returns the node's own timestamp for the report that separates two periods, or None if there is no such
+    report.
+    """
+    write = _find_new_write(old, new, ACTUAL_STATE)
     return write.body().report_time if write and write.body().HasField("report_time") else None
 
 
-class Source(NamedTuple):
-    """The aspects of a node that one kind of event needs, and what yields such events, newest first."""
+class TimelineSource(NamedTuple):
+    """The node aspects that one kind of event depends on, and the function that yields these events, newest first."""
 
     aspects: Collection[Aspect]
-    events: Callable[[PastNode, PastNode], Iterator[TimelineEvent]]
+    events: Callable[[HistoricalNode, HistoricalNode], Iterator[TimelineEvent]]
 
 
-#: Effects come before their causes, because a timeline runs backwards.
-SOURCES: Final = {
-    history_pb2.EVENT_KIND_DRIFT: Source({*NODE_ASPECTS} - {*_NO_INPUT_OF_DRIFT}, _drift),
-    history_pb2.EVENT_KIND_PHASE: Source((LIFECYCLE, ACTUAL_STATE), _phase),
-    history_pb2.EVENT_KIND_UPDATE: Source((ACTUAL_STATE,), _updates),
-    history_pb2.EVENT_KIND_ATTESTATION: Source((ATTESTATION,), _attestation),
-    history_pb2.EVENT_KIND_LOCAL: Source((LOCAL_EVENT,), _local),
-    history_pb2.EVENT_KIND_CONNECTIVITY: Source((LINK_STATE,), _connectivity),
+#: Effects are listed before their causes, because timelines are ordered newest first.
+TIMELINE_SOURCES: Final = {
+    history_pb2.EVENT_KIND_DRIFT: TimelineSource(
+        {*NODE_ASPECTS} - {*_NON_DRIFT_ASPECTS}, _derive_drift_events
+    ),
+    history_pb2.EVENT_KIND_PHASE: TimelineSource((LIFECYCLE, ACTUAL_STATE), _derive_phase_events),
+    history_pb2.EVENT_KIND_UPDATE: TimelineSource((ACTUAL_STATE,), _derive_update_events),
+    history_pb2.EVENT_KIND_ATTESTATION: TimelineSource((ATTESTATION,), _derive_attestation_events),
+    history_pb2.EVENT_KIND_LOCAL: TimelineSource((LOCAL_EVENT,), _derive_local_events),
+    history_pb2.EVENT_KIND_CONNECTIVITY: TimelineSource((LINK_STATE,), _derive_connectivity_events),
 }

@@ -1,4 +1,4 @@
-"""Writes of nodes: create, update, delete, move, and waivers of drift."""
+"""RPCs that create, update, delete and move nodes, and manage drift waivers."""
 
 from __future__ import annotations
 
@@ -42,40 +42,40 @@ from federation.writes.placement import common_ancestor
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2
 
-#: Maximum length of a waiver's field, in bytes. Long enough for a path into the deepest document, with long names.
+#: Maximum length of a waiver's field path, in bytes. Allows for long keys at the maximum document depth.
 MAX_FIELD_BYTES = 1024
 
-#: Hexadecimal digits of a generated node id. 64 bits make it practically certain that all ids of a fleet differ.
+#: Number of hexadecimal digits in a generated node ID. With 64 bits, collisions within a fleet are negligible.
 GENERATED_ID_DIGITS = 16
 
 
 class NodeWrite(NamedTuple):
-    """One write of a node, after all checks that do not need the proposal."""
+    """A prepared node write, which has passed all checks that do not depend on the proposal."""
 
-    #: The written node, "nodes/{id}".
+    #: The node's resource name, "nodes/{id}".
     subject: str
-    #: The domain whose master-of-record decides.
+    #: The domain whose master-of-record performs the write.
     domain: str
-    #: The request as it can be forwarded.
+    #: The request with its defaults filled in, ready to be forwarded.
     request: Any
     decide: Callable[[WriteContext], None]
 
 
 class NodeWrites(ServicePart):
-    """The writes of one replica."""
+    """Implements the RPCs that write a single node."""
 
     async def create_node(
         self, request: node_pb2.CreateNodeRequest, caller: Caller
     ) -> node_pb2.CreateNodeResponse:
-        """Registers a node."""
-        creation = creation_of(self._replica, request, caller, request.request_id)
+        """Creates a node."""
+        creation = prepare_create(self._replica, request, caller, request.request_id)
         return await write_node(self._replica, creation, caller)
 
     async def update_node(
         self, request: node_pb2.UpdateNodeRequest, caller: Caller
     ) -> node_pb2.UpdateNodeResponse:
-        """Changes the description of a node, its desired state, or both."""
-        update = update_of(self._replica, request, caller)
+        """Updates a node's spec, desired state, or both."""
+        update = prepare_update(self._replica, request, caller)
         return await write_node(self._replica, update, caller)
 
     async def delete_node(
@@ -84,32 +84,32 @@ class NodeWrites(ServicePart):
         """Deletes a node."""
         check_text(request.reason, "reason")
 
-        def decide(context: WriteContext, node_at: NodeAt) -> None:
+        def decide(context: WriteContext, location: NodeAt) -> None:
             now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            context.write(node_at.home.domain, node_at.subject, EXISTENCE, tombstone)
+            context.write(location.home.domain, location.subject, EXISTENCE, tombstone)
 
-        deletion = change_of(self._replica, request, caller, decide)
+        deletion = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, deletion, caller)
 
     async def move_node(
         self, request: node_pb2.MoveNodeRequest, caller: Caller
     ) -> node_pb2.MoveNodeResponse:
-        """Moves a node to another domain. The common ancestor of both domains decides.
+        """Moves a node to another domain. The master-of-record of the domains' common ancestor performs the write.
 
-        Raises `InvalidWrite` if the node is in the target domain already.
+        Raises `InvalidWrite` if the node is already in the target domain.
         """
         target = check_id(request.domain, "domain")
         check_text(request.reason, "reason")
         state = self._replica.state
 
-        def decide(context: WriteContext, node_at: NodeAt) -> None:
+        def decide(context: WriteContext, location: NodeAt) -> None:
             check_domain(context.proposal, target)
-            _check_not_updating(context.proposal, node_at)
+            _check_not_updating(context.proposal, location)
             move_assigned_node(
                 context.proposal,
-                node_at.subject,
-                node_at.home.domain,
+                location.subject,
+                location.home.domain,
                 target,
                 principal=context.principal,
                 request_id=context.request_id,
@@ -118,10 +118,10 @@ class NodeWrites(ServicePart):
                 reason=request.reason,
             )
 
-        move = change_of(self._replica, request, caller, decide)
-        repeated = (caller.principal, request.request_id) in state.requests
-        if move.domain == target and not repeated:
-            raise InvalidWrite(f"{move.subject} lives in domain {target} already", field="domain")
+        move = prepare_change(self._replica, request, caller, decide)
+        is_retry = (caller.principal, request.request_id) in state.requests
+        if move.domain == target and not is_retry:
+            raise InvalidWrite(f"{move.subject} is already in domain {target}", field="domain")
         check_domain(state, target)
         move = move._replace(domain=common_ancestor(state.authority, move.domain, target))
         return await write_node(self._replica, move, caller)
@@ -129,14 +129,14 @@ class NodeWrites(ServicePart):
     async def waive_drift(
         self, request: node_pb2.WaiveDriftRequest, caller: Caller
     ) -> node_pb2.WaiveDriftResponse:
-        """Accepts one drift of a node."""
+        """Adds a waiver that accepts the drift in one field of a node."""
         check_text(request.field, "field", MAX_FIELD_BYTES)
         check_text(request.reason, "reason")
         expire_ms = (
             request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None
         )
 
-        def decide(context: WriteContext, node_at: NodeAt) -> None:
+        def decide(context: WriteContext, location: NodeAt) -> None:
             now_ms = self._replica.steady_clock.now_ms()
             check_waiver(request.field, request.reason, expire_ms, now_ms)
             waiver = drift_pb2.DriftWaiver(
@@ -146,48 +146,57 @@ class NodeWrites(ServicePart):
                 any_value=request.any_value,
                 principal=caller.principal,
             )
-            drift = DriftAnalyzer(context.proposal, now_ms).drift_of(node_at)
-            differing = [*drift.objects, *(each for each, _ in drift.waived)]
+            drift = DriftAnalyzer(context.proposal, now_ms).drift_of(location)
+            differences = [*drift.objects, *(item for item, _ in drift.waived)]
             drift_waivers = DRIFT_WAIVER.read(
-                context.proposal, node_at.home.domain, node_at.subject
+                context.proposal, location.home.domain, location.subject
             )
-            actual_values = {each.field: each.actual for each in differing}
+            actual_values = {item.field: item.actual for item in differences}
             waivers = with_waiver(drift_waivers, waiver, actual_values, now_ms)
-            context.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
+            context.write(location.home.domain, location.subject, DRIFT_WAIVER, waivers)
 
-        change = change_of(self._replica, request, caller, decide)
+        change = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller, with_drift=True)
 
     async def revoke_drift_waiver(
         self, request: node_pb2.RevokeDriftWaiverRequest, caller: Caller
     ) -> node_pb2.RevokeDriftWaiverResponse:
-        """Revokes a waiver. Raises `InvalidField` if the request names no field."""
+        """Revokes a drift waiver. Raises `InvalidField` if no field is specified."""
         if not request.field:
-            raise InvalidField("field", "is required: name the waiver by its field")
+            raise InvalidField("field", "is required to identify the waiver")
 
-        def decide(context: WriteContext, node_at: NodeAt) -> None:
+        def decide(context: WriteContext, location: NodeAt) -> None:
             drift_waivers = DRIFT_WAIVER.read(
-                context.proposal, node_at.home.domain, node_at.subject
+                context.proposal, location.home.domain, location.subject
             )
             waivers = without_waiver(
                 drift_waivers, request.field, self._replica.steady_clock.now_ms()
             )
-            context.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
+            context.write(location.home.domain, location.subject, DRIFT_WAIVER, waivers)
 
-        change = change_of(self._replica, request, caller, decide)
+        change = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller, with_drift=True)
 
 
-def creation_of(
+def prepare_create(
     replica: Replica,
     request: node_pb2.CreateNodeRequest,
     caller: Caller,
     request_id: str,
-    number: int = 0,
+    batch_index: int = 0,
 ) -> NodeWrite:
-    """Returns the creation of a node; `number` is its place in a batch. Raises `InvalidWrite`."""
+    """Validates a create request and prepares its write. Raises `InvalidWrite`.
+
+    Args:
+        replica: The replica that received the request.
+        request: The request. Its domain and node ID are filled in if they are empty.
+        caller: The authenticated caller.
+        request_id: The ID of the request or its batch. A generated node ID is derived from it, so retries get the same
+            ID.
+        batch_index: The position of the request in its batch.
+    """
     domain = check_id(request.domain or replica.config.controller.domain, "domain")
-    new_id = f"n-{generate_id(caller, request_id, GENERATED_ID_DIGITS, number)}"
+    new_id = f"n-{generate_id(caller, request_id, GENERATED_ID_DIGITS, batch_index)}"
     node_id = check_id(request.node_id or new_id, "node_id")
     check_node_spec(request.spec)
     desired = None
@@ -206,8 +215,10 @@ def creation_of(
     return NodeWrite(subject, domain, request, decide)
 
 
-def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller) -> NodeWrite:
-    """Returns the update of a node. Raises `InvalidWrite`, `NotFound`."""
+def prepare_update(
+    replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller
+) -> NodeWrite:
+    """Validates an update request and prepares its write. Raises `InvalidWrite` or `NotFound`."""
     node, desired = request.node, request.node.desired_state
     masks = split_update_mask(request, node, "spec", "desired_state")
     spec_mask, desired_mask = masks.get("spec"), masks.get("desired_state")
@@ -215,48 +226,56 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
         if "target_version" in desired_mask.paths:
             raise InvalidField(
                 "update_mask",
-                "names 'desired_state.target_version', which is read-only; update desired_state.components",
+                "includes the read-only field 'desired_state.target_version'; update "
+                "desired_state.components instead",
             )
         check_desired_state(desired)
 
-    def decide(context: WriteContext, node_at: NodeAt) -> None:
-        domain, subject = node_at.home.domain, node_at.subject
+    def decide(context: WriteContext, location: NodeAt) -> None:
+        domain, subject = location.home.domain, location.subject
         with reassign_on_change(
             context.proposal, domain, subject, context.principal, context.unconfirmed
         ):
             if spec_mask is not None:
-                old = NODE_SPEC.read(context.proposal, domain, subject) or node_pb2.NodeSpec()
-                spec = apply_update_mask(spec_mask, old, node.spec)
+                old_spec = NODE_SPEC.read(context.proposal, domain, subject) or node_pb2.NodeSpec()
+                spec = apply_update_mask(spec_mask, old_spec, node.spec)
                 check_node_spec(spec)
                 context.write(domain, subject, NODE_SPEC, spec)
             if desired_mask is not None:
                 draft_desired_state(context, domain, subject, desired, desired_mask)
 
-    return change_of(replica, request, caller, decide)
+    return prepare_change(replica, request, caller, decide)
 
 
-def change_of(
+def prepare_change(
     replica: Replica,
     request: Any,
     caller: Caller,
     decide: Callable[[WriteContext, NodeAt], None],
 ) -> NodeWrite:
-    """Returns a write of an existing node, which must have the requested etag. Raises `InvalidWrite`, `NotFound`."""
+    """Prepares a write to an existing node. Raises `InvalidWrite` or `NotFound`.
+
+    Args:
+        replica: The replica that received the request.
+        request: A request with the node's name and an optional etag.
+        caller: The authenticated caller.
+        decide: A callback that adds the change to the proposal, after the node's existence and etag are checked.
+    """
     resource = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
     subject = f"nodes/{parse_resource_id(resource.name, 'nodes')}"
-    # A repeated request goes to the domain of the first one: the node may be deleted or moved since.
-    earlier = replica.state.requests.get((caller.principal, request.request_id))
+    # Route a retry to the domain of the original request, because the node may have been deleted or moved since.
+    original_request = replica.state.requests.get((caller.principal, request.request_id))
     domain = (
-        earlier.stream.domain
-        if earlier is not None and earlier.subject == subject
+        original_request.stream.domain
+        if original_request is not None and original_request.subject == subject
         else resolve_write_domain(replica.state, subject, caller)
     )
 
     def check_and_decide(context: WriteContext) -> None:
-        node_at = require_node_in_domain(context.proposal, subject, domain)
+        location = require_node_in_domain(context.proposal, subject, domain)
         if resource.etag:
             check_etag(resource.etag, node_etag(context.proposal, domain, subject), subject)
-        decide(context, node_at)
+        decide(context, location)
 
     return NodeWrite(subject, domain, request, check_and_decide)
 
@@ -264,19 +283,26 @@ def change_of(
 async def write_node(
     replica: Replica, change: NodeWrite, caller: Caller, *, with_drift: bool = False
 ) -> Any:
-    """Makes a write of one node. The response shows the node, if it has a field for it. Raises like `write`."""
+    """Commits a prepared node write and returns the RPC response. Propagates errors from `write`.
 
-    def show(facts: Facts, reply: Any) -> None:
+    Args:
+        replica: The replica that received the request.
+        change: The prepared write.
+        caller: The authenticated caller.
+        with_drift: Whether to include detailed drift if the response contains the node.
+    """
+
+    def fill_reply(facts: Facts, reply: Any) -> None:
         if "node" not in reply.DESCRIPTOR.fields_by_name:
             return
-        node_at = find_node(facts, change.subject, within=change.domain)
-        if node_at is None:  # Deleted since: the reply has the receipt only.
+        location = find_node(facts, change.subject, within=change.domain)
+        if location is None:  # The node has since been deleted, so return only the receipt.
             return
         freshness = current_freshness(replica)
-        fill_node(reply.node, facts, node_at, freshness)
+        fill_node(reply.node, facts, location, freshness)
         redact_restricted_data(replica.state, reply.node, caller)
         if with_drift:
-            drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(node_at)
+            drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(location)
             until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
@@ -288,17 +314,18 @@ async def write_node(
         change.domain,
         change.subject,
         change.decide,
-        show,
+        fill_reply,
     )
 
 
-def _check_not_updating(facts: Facts, node_at: NodeAt) -> None:
-    """Refuses to move a node while a rollout updates it: its slot in the budget would be free too early. Raises
-    `WrongState`.
+def _check_not_updating(facts: Facts, location: NodeAt) -> None:
+    """Raises `WrongState` if a rollout is updating the node. Moving it would free its disruption budget slot
+    too early.
     """
-    step = step_in_progress(read_assignment(facts, node_at.home.domain, node_at.subject))
+    step = step_in_progress(read_assignment(facts, location.home.domain, location.subject))
     if step is not None:
         raise WrongState(
-            f"{step.source} updates {node_at.subject}: move it when the update has ended",
-            subject=node_at.subject,
+            f"cannot move {location.subject} while {step.source} is updating it; retry when the update "
+            "has finished",
+            subject=location.subject,
         )

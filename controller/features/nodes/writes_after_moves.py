@@ -1,6 +1,7 @@
-"""Carries over late writes: writes that arrive under a node's old domain after this controller has moved the node.
+"""Copies late writes to a node's new domain.
 
-Which writes are late, and how they are carried over, is decided in `federation/writes/placement.py`.
+A write is late if it arrives for the node's old domain after this controller has moved the node. The rules are in
+`federation/writes/placement.py`.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from federation.writes.placement import (
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
-#: Seconds between two checks of a node whose late writes cannot be carried over yet.
+#: Seconds between checks of a node whose late writes cannot be copied yet.
 RETRY_S = 1.0
 
 
-class WritesAfterMoves(Reconciler[str]):
-    """Carries over the late writes of nodes ("nodes/{id}")."""
+class LateWriteReconciler(Reconciler[str]):
+    """Copies the late writes of moved nodes. Queue keys are node subjects ("nodes/{id}")."""
 
     def begin(self) -> None:
-        """Adds all nodes that are known in several domains."""
+        """Queues all nodes that have records in more than one domain."""
         self.queue.scan(self._nodes)
 
     def _nodes(self) -> Iterator[str | None]:
@@ -40,18 +41,22 @@ class WritesAfterMoves(Reconciler[str]):
 
     def note(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        domains_of = self.state.domains_of_subject
-        self.queue.add_all(node for node in applied.nodes() if len(domains_of.get(node, ())) > 1)
+        domains_by_subject = self.state.domains_of_subject
+        self.queue.add_all(
+            node for node in applied.nodes() if len(domains_by_subject.get(node, ())) > 1
+        )
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         if find_partial_moves(self.state, self.me, key):
             return partial(finish_partial_moves, subject=key)
-        late = find_late_writes(self.state, self.me, key)
-        if not late:
+        late_writes = find_late_writes(self.state, self.me, key)
+        if not late_writes:
             return None
-        can_carry = any(is_fully_processed(self.state, late_key.domain) for late_key, _ in late)
-        return partial(self._carry, subject=key) if can_carry else RETRY_S
+        can_copy = any(
+            is_fully_processed(self.state, late_key.domain) for late_key, _ in late_writes
+        )
+        return partial(self._carry, subject=key) if can_copy else RETRY_S
 
     def _carry(self, proposal: Proposal, subject: str) -> None:
         home = find_node_home(proposal, subject)
@@ -60,12 +65,12 @@ class WritesAfterMoves(Reconciler[str]):
             if home
             else nullcontext()
         ):
-            carried = copy_late_writes(proposal, subject)
-        if carried:
+            copied_count = copy_late_writes(proposal, subject)
+        if copied_count:
             record = audit_pb2.AuditRecord(
                 action="node.late_writes_copied",
                 resource=subject,
                 source="log",
-                message=f"{carried} writes under the domain that {subject} was moved out of were carried over",
+                message=f"copied {copied_count} late writes from the former domain of {subject}",
             )
             self.audit(proposal, proposal.identity.domain, record)

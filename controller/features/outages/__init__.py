@@ -1,4 +1,4 @@
-"""For each outage of a domain: what both sides decided meanwhile, what conflicted, and what is still open."""
+"""Outage reports: the changes made on both sides of a partition, the resulting conflicts, and unfinished work."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from souverix.v1 import outage_pb2
 
 
 def install(host: Host) -> None:
-    """Serves outages and their reports."""
+    """Registers OutageService."""
     host.serve(outage_pb2, OutageService(host.replica, lambda: host.get(ControllerService)))

@@ -1,4 +1,4 @@
-"""Lists the outages of a domain, and reports on one. Each answer says what it may lack."""
+"""OutageService: lists a domain's outages and explains an outage. Responses list any known gaps in their data."""
 
 from __future__ import annotations
 
@@ -9,9 +9,14 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.audit.reading import Cursor, parse_cursor
 from controller.features.outages.consequences import add_consequences
-from controller.features.outages.decisions import Decisions
+from controller.features.outages.decisions import DecisionReader
 from controller.features.outages.history import LinkHistory
-from controller.features.outages.periods import NEVER, Period, events_in, has_delayed
+from controller.features.outages.periods import (
+    NEVER,
+    OutagePeriod,
+    find_outage_events,
+    has_delayed_events,
+)
 from controller.features.peers.api import ControllerService
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import parse_resource_id
@@ -24,17 +29,19 @@ from federation.errors import NotFound
 from federation.events.identifiers import Lane, StreamId
 from souverix.v1 import outage_pb2
 
-#: Most events examined for one page. Each can need a read of the log.
+#: Maximum number of events examined per page. Each event may require a log read.
 MAX_SCANNED = 2_000
 
-#: Most names in the sentence about one gap.
-MAX_NAMED = 5
+#: Maximum number of names listed in a gap message.
+MAX_LISTED = 5
 
-CUT_SHORT = "earlier outages are unknown: their records were removed, or are too many to read"
+TRUNCATED_MESSAGE = (
+    "earlier outages are not shown: their records were pruned or exceed the read limit"
+)
 
 
 class OutageService(ServicePart):
-    """The service of one replica."""
+    """Implements the OutageService RPCs."""
 
     def __init__(self, replica: Replica, controllers: Callable[[], ControllerService]) -> None:
         super().__init__(replica)
@@ -48,14 +55,14 @@ class OutageService(ServicePart):
         if history is None:
             return paginate(request, (), lambda _: None)
         periods = {
-            f"{NEVER - each.end_offset:016x}{NEVER - each.start_ms:016x}": each
-            for each in await history.periods()
-            if not (request.unplanned and each.is_planned)
+            f"{NEVER - period.end_offset:016x}{NEVER - period.start_ms:016x}": period
+            for period in await history.periods()
+            if not (request.unplanned and period.is_planned)
         }
-        gaps = [CUT_SHORT] if history.is_cut_short else []
+        gaps = [TRUNCATED_MESSAGE] if history.is_cut_short else []
         recorder = self._state.authority.domain_served_by(history.hop.near) or history.hop.domain
         if current_freshness(self._replica).cut_off([recorder]):
-            gaps.append(f"later outages are unknown: {history.hop.near} cannot be reached now")
+            gaps.append(f"recent outages may be missing because {history.hop.near} is unreachable")
         return paginate(
             request,
             periods,
@@ -67,42 +74,57 @@ class OutageService(ServicePart):
     async def explain_outage(
         self, request: outage_pb2.ExplainOutageRequest, caller: Caller
     ) -> outage_pb2.ExplainOutageResponse:
-        """Returns a page of an outage's report. Raises `NotFound` without such a domain or outage."""
+        """Returns a page of an outage report. Raises `NotFound` if the domain or outage does not exist."""
         domain, page = self._domain_in(request.name), parse_page(request)
         time_ms = request.time.seconds * 1000 + 999 if request.HasField("time") else NEVER
         time_ms, after = _parse_position(page.after) if page.after else (time_ms, None)
         history, period = await self._outage(domain, time_ms)
         tree, allows = self._state.authority, self._replica.authorizer.allows
-        above = set(tree.path_of(domain) or ()) - {domain}
-        hidden = {each for each in above if not allows(Role.OPERATOR, caller, each)}
+        ancestors = set(tree.path_of(domain) or ()) - {domain}
+        hidden_ancestors = {
+            ancestor for ancestor in ancestors if not allows(Role.OPERATOR, caller, ancestor)
+        }
         events = {}
-        for stream, held in list(self._state.streams.items()):
-            is_read = stream.domain in above - hidden or tree.is_within(stream.domain, domain)
-            if is_read and stream.lane is not Lane.TELEMETRY:
+        for stream, stream_state in list(self._state.streams.items()):
+            is_relevant = stream.domain in ancestors - hidden_ancestors or tree.is_within(
+                stream.domain, domain
+            )
+            if is_relevant and stream.lane is not Lane.TELEMETRY:
                 far_end, is_end = history.hop.far, history.is_end
-                events[stream] = events_in(period, stream, held, far_end, is_end=is_end)
+                events[stream] = find_outage_events(
+                    period, stream, stream_state, far_end, is_end=is_end
+                )
                 await asyncio.sleep(0)
         reply = outage_pb2.ExplainOutageResponse(
-            outage=history.message(period), gaps=self._gaps(history, period, events, hidden)
+            outage=history.message(period),
+            gaps=self._gaps(history, period, events, hidden_ancestors),
         )
         budget = PageBudget()
         if after is None:
-            inside = {stream: each for stream, each in events.items() if stream.domain not in above}
-            await add_consequences(reply, self._state, inside, budget)
+            subtree_events = {
+                stream: sequences
+                for stream, sequences in events.items()
+                if stream.domain not in ancestors
+            }
+            await add_consequences(reply, self._state, subtree_events, budget)
             if history.is_end and allows(Role.VIEWER, caller, history.hop.domain):
                 backlog = await self._controllers().backlog_for(history.hop.far)
                 reply.consequences.MergeFrom(outage_pb2.OutageConsequences(backlog=backlog))
-        decisions = Decisions(self._replica, domain, history.hop.domain, events)
-        if last := await _add_decisions(reply, decisions, after, page.size, budget):
-            # The next page is of the same outage, also if another one begins meanwhile.
+        decisions = DecisionReader(self._replica, domain, history.hop.domain, events)
+        if last_cursor := await _add_decisions(reply, decisions, after, page.size, budget):
+            # Tie the next page to the same outage, even if another outage starts in the meantime.
             time_ms = (
                 period.start_ms
                 if period.end_ms != NEVER
                 else current_freshness(self._replica).now_ms
             )
-            reply.next_page_token = page.token(f"{time_ms}/{last.stream.lane:d}/{last.text()}")
+            reply.next_page_token = page.token(
+                f"{time_ms}/{last_cursor.stream.lane:d}/{last_cursor.text()}"
+            )
         if decisions.reader.missing:
-            reply.gaps.append("some events are no longer in the log, or are of a later release")
+            reply.gaps.append(
+                "some events are missing because they were pruned from the log or written by a newer release"
+            )
         return reply
 
     def _domain_in(self, name: str) -> str:
@@ -110,69 +132,87 @@ class OutageService(ServicePart):
         check_domain(self._state, domain)
         return domain
 
-    async def _outage(self, domain: str, time_ms: int) -> tuple[LinkHistory, Period]:
-        """Returns the last outage that began by a time. Raises `NotFound`."""
+    async def _outage(self, domain: str, time_ms: int) -> tuple[LinkHistory, OutagePeriod]:
+        """Returns the latest outage that started at or before `time_ms`. Raises `NotFound`."""
         history = LinkHistory.of(self._replica, domain)
         cause = "its controller has no parent"
         if history is not None:
             for period in await history.periods(time_ms):
                 if period.start_ms <= time_ms:
                     return history, period
-            cause = CUT_SHORT if history.is_cut_short else f"see souverixctl get outages {domain}"
-        when = "" if time_ms == NEVER else " that began by then"
-        raise NotFound(f"no outage of {domain}{when} is known here; {cause}", domain=domain)
+            cause = (
+                TRUNCATED_MESSAGE
+                if history.is_cut_short
+                else f"see souverixctl get outages {domain}"
+            )
+        when = "" if time_ms == NEVER else " at or before the given time"
+        raise NotFound(f"no outage found for {domain}{when}; {cause}", domain=domain)
 
     def _gaps(
         self,
         history: LinkHistory,
-        period: Period,
+        period: OutagePeriod,
         events: Mapping[StreamId, range],
-        hidden: set[str],
+        hidden_ancestors: set[str],
     ) -> Iterator[str]:
-        """Yields why a report may be incomplete."""
+        """Yields the reasons why a report may be incomplete."""
         near, far, _ = history.hop
-        # The end of the outage proves that the farther end's own events have arrived.
-        delivered = self._state.authority.domains_represented_by(far) if history.is_end else ()
-        others = {stream.domain for stream in events}.difference(delivered)
-        cut_off = current_freshness(self._replica).cut_off(sorted(others))
+        # An outage ends only after the far controller's own events have arrived.
+        synced_domains = self._state.authority.domains_represented_by(far) if history.is_end else ()
+        other_domains = {stream.domain for stream in events}.difference(synced_domains)
+        disconnected_since = current_freshness(self._replica).cut_off(sorted(other_domains))
         if period.end_ms == NEVER:
-            yield f"the outage has not ended: what the side of {far} decided is unknown, but for what has arrived"
-        elif behind := {each for each, since_ms in cut_off.items() if since_ms < period.end_ms}:
-            yield f"what was decided in {_named(behind)} is not known up to the end of the outage"
-        if waiting := {
-            stream.origin.controller
-            for stream, numbers in events.items()
-            if numbers and numbers[-1] > self._state.streams[stream].applied
+            yield f"the outage is ongoing, so changes made at or beyond {far} may be missing"
+        elif stale_domains := {
+            domain for domain, since_ms in disconnected_since.items() if since_ms < period.end_ms
         }:
-            yield f"events of {_named(waiting)} have not taken effect; see souverixctl get unapplied-batches"
-        if delayed := {
+            yield (
+                f"changes in {_format_names(stale_domains)} may be missing because they have not been synced up to the "
+                "end of the outage"
+            )
+        if unapplied_origins := {
             stream.origin.controller
-            for stream, numbers in events.items()
+            for stream, sequences in events.items()
+            if sequences and sequences[-1] > self._state.streams[stream].applied
+        }:
+            yield f"events from {_format_names(unapplied_origins)} have not been applied; see souverixctl get unapplied-batches"
+        if delayed_origins := {
+            stream.origin.controller
+            for stream, sequences in events.items()
             if stream.origin.controller not in (near, far)
-            and has_delayed(period, self._state.streams[stream], numbers)
+            and has_delayed_events(period, self._state.streams[stream], sequences)
         }:
-            yield f"events of {_named(delayed)} from this time arrived later; see the outages of the links to there"
-        if hidden:
-            yield f"decisions in {_named(hidden)} can apply here too; they need the role operator there"
+            yield (
+                f"some events that {_format_names(delayed_origins)} wrote during the outage arrived after it and are not "
+                "shown; check the outages of the links to those controllers"
+            )
+        if hidden_ancestors:
+            yield (
+                f"inherited changes from {_format_names(hidden_ancestors)} are not shown; viewing them requires the "
+                "operator role there"
+            )
         if not history.is_end:
-            yield f"this controller is no end of the link, and relies on the clocks of others; {near} does not"
+            yield (
+                "this report relies on the clocks of other controllers; for an exact report, query "
+                f"{near}, which is an endpoint of the link"
+            )
 
 
 async def _add_decisions(
     reply: outage_pb2.ExplainOutageResponse,
-    decisions: Decisions,
+    decisions: DecisionReader,
     after: Cursor | None,
     size: int,
     budget: PageBudget,
 ) -> Cursor | None:
-    """Fills a page. Returns the last event that it covers, if more follow."""
+    """Fills a page with decisions. Returns the cursor for the next page, or None if this is the last page."""
     for scanned, cursor in enumerate(decisions.candidates(after)):
         try:
             decision = await decisions.at(cursor)
         except ReadLimitExceeded:
             if scanned:
                 return after
-            decision = None  # It would be too much for the next page, too.
+            decision = None  # Skip the event, which would also exceed the limit on the next page.
             decisions.reader.missing += 1
         is_full = decision and (len(reply.decisions) == size or not budget.try_add(decision))
         if scanned == MAX_SCANNED or (is_full and scanned):
@@ -185,7 +225,9 @@ async def _add_decisions(
 
 
 def _parse_position(text: str) -> tuple[int, Cursor]:
-    """Returns a time within the outage, and the last event of the page before. Raises `InvalidField`."""
+    """Parses a page position into a time within the outage and the previous page's last event. Raises
+    `InvalidField`.
+    """
     try:
         time_ms, lane, rest = text.split("/", 2)
         cursor = parse_cursor(rest)
@@ -194,6 +236,6 @@ def _parse_position(text: str) -> tuple[int, Cursor]:
         raise invalid_token_error() from error
 
 
-def _named(names: set[str]) -> str:
-    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return ", ".join(sorted(names)[:MAX_NAMED]) + more
+def _format_names(names: set[str]) -> str:
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(sorted(names)[:MAX_LISTED]) + more

@@ -1,4 +1,4 @@
-"""Finds what has come of the events of an outage: conflicts, unconfirmed writes, undelivered commands."""
+"""Finds the consequences of an outage: conflicts, unconfirmed writes and undelivered commands."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from souverix.v1 import outage_pb2
 
 T = TypeVar("T")
 
-#: Most entries of each list. The lists of conflicts, nodes and commands have all.
+#: Maximum number of entries in each list. The conflict, node and command list RPCs return the complete data.
 MAX_LISTED = 100
 
-#: Items that are examined before other tasks may run: about a millisecond.
+#: Number of items to examine before yielding to the event loop (about a millisecond of work).
 SLICE_ITEMS = 256
 
-_UNDELIVERED = {"pending", "dispatched", "expired", "indeterminate"}
+_UNDELIVERED_STATES = {"pending", "dispatched", "expired", "indeterminate"}
 
 
 async def add_consequences(
@@ -34,69 +34,84 @@ async def add_consequences(
     events: Mapping[StreamId, range],
     budget: PageBudget,
 ) -> None:
-    """Adds the consequences of some events to a report, and a gap for each list that is cut."""
-    shown = reply.consequences
-    shown.SetInParent()
-    conflicts = await _conflicts(state, events)
+    """Adds an outage's consequences to its report, and records a gap for each list that is truncated.
+
+    Args:
+        reply: The report to fill.
+        state: The replicated state.
+        events: The sequence numbers of the outage's events, by stream.
+        budget: The page's size budget, which limits the number of conflicts included.
+    """
+    consequences = reply.consequences
+    consequences.SetInParent()
+    conflicts = await _find_conflicts(state, events)
     for conflict_id in conflicts[:MAX_LISTED]:
         if not budget.try_add(conflict := build_conflict_message(state, conflict_id)):
             break
-        shown.conflicts.append(conflict)
+        consequences.conflicts.append(conflict)
     unconfirmed = {
         audit_resource_name(key.domain, key.subject)
-        for stream, numbers in events.items()
-        async for key, number in _sliced(state.confirmations.waiting.get(stream, {}).items())
-        if number in numbers
+        for stream, sequences in events.items()
+        async for key, sequence in _iterate_cooperatively(
+            state.confirmations.waiting.get(stream, {}).items()
+        )
+        if sequence in sequences
     }
-    shown.unconfirmed_resources.extend(sorted(unconfirmed)[:MAX_LISTED])
-    commands = [each async for each in _undelivered(state, events)]
-    shown.undelivered_commands.extend(commands[:MAX_LISTED])
-    for noun, listed, total in (
-        ("conflicts", len(shown.conflicts), len(conflicts)),
+    consequences.unconfirmed_resources.extend(sorted(unconfirmed)[:MAX_LISTED])
+    commands = [command async for command in _find_undelivered_commands(state, events)]
+    consequences.undelivered_commands.extend(commands[:MAX_LISTED])
+    for noun, listed_count, total in (
+        ("conflicts", len(consequences.conflicts), len(conflicts)),
         ("unconfirmed resources", MAX_LISTED, len(unconfirmed)),
         ("undelivered commands", MAX_LISTED, len(commands)),
     ):
-        if listed < total:
-            reply.gaps.append(f"only {listed} of {total} {noun} are shown")
+        if listed_count < total:
+            reply.gaps.append(f"only {listed_count} of {total} {noun} are shown")
 
 
-async def _conflicts(state: FederationState, events: Mapping[StreamId, range]) -> list[str]:
-    """Returns the ids of the conflicts that have one of the events as a value, the open ones first."""
-    found = [
+async def _find_conflicts(state: FederationState, events: Mapping[StreamId, range]) -> list[str]:
+    """Returns the IDs of the conflicts that involve any of `events`, open conflicts first."""
+    matches = [
         (state.conflicts.open_keys.get(key) != conflict_id, conflict_id)
-        async for conflict_id, (key, write) in _sliced(state.conflicts.recorded.items())
+        async for conflict_id, (key, write) in _iterate_cooperatively(
+            state.conflicts.recorded.items()
+        )
         if any(
-            _is_among(events, key, Origin(each.controller, each.incarnation), each.sequence)
-            for each in write.body_as(CONFLICT).siblings
+            _contains_event(
+                events, key, Origin(sibling.controller, sibling.incarnation), sibling.sequence
+            )
+            for sibling in write.body_as(CONFLICT).siblings
         )
     ]
-    return [conflict_id for _, conflict_id in sorted(found)]
+    return [conflict_id for _, conflict_id in sorted(matches)]
 
 
-async def _undelivered(
+async def _find_undelivered_commands(
     state: FederationState, events: Mapping[StreamId, range]
 ) -> AsyncIterator[outage_pb2.UndeliveredCommand]:
     for domain in sorted({stream.domain for stream in events}):
-        async for subject in _sliced(state.subjects_of(domain, "commands")):
+        async for subject in _iterate_cooperatively(state.subjects_of(domain, "commands")):
             key = Key(domain, subject, COMMAND)
             write = state.winner(key)
-            if write is None or not _is_among(events, key, write.origin, write.sequence):
+            if write is None or not _contains_event(events, key, write.origin, write.sequence):
                 continue
             command, counts = write.body(), Counter[str]()
-            async for node in _sliced(command.nodes):
+            async for node in _iterate_cooperatively(command.nodes):
                 delivery = delivery_key(DeliveryTarget(domain, command.command_id, node))
                 counts[DeliveryState(get_delivery_state(state, delivery)).name.lower()] += 1
-            if counts.keys() & _UNDELIVERED:
+            if counts.keys() & _UNDELIVERED_STATES:
                 yield outage_pb2.UndeliveredCommand(name=subject, domain=domain, deliveries=counts)
 
 
-def _is_among(events: Mapping[StreamId, range], key: Key, origin: Origin, number: int) -> bool:
-    return number in events.get(StreamId(key.domain, origin, key.aspect.lane), ())
+def _contains_event(
+    events: Mapping[StreamId, range], key: Key, origin: Origin, sequence: int
+) -> bool:
+    return sequence in events.get(StreamId(key.domain, origin, key.aspect.lane), ())
 
 
-async def _sliced(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yields from a copy, because the state changes while other tasks run."""
-    for number, item in enumerate(list(items)):
-        if number % SLICE_ITEMS == 0:
+async def _iterate_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
+    """Iterates over a copy of `items`, periodically yielding to other tasks, which may modify the original."""
+    for index, item in enumerate(list(items)):
+        if index % SLICE_ITEMS == 0:
             await asyncio.sleep(0)
         yield item

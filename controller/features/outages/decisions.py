@@ -1,7 +1,7 @@
-"""Reads the decisions among the events of an outage.
+"""Extracts the decisions (changes made by users or controllers) from the events of an outage.
 
-They are audit entries. Those of the controllers above this one are not sent down, so their decisions are derived from
-the values that they wrote.
+Decisions normally come from audit entries. Audit entries are not replicated downstream, so the decisions of upstream
+controllers are reconstructed from the values that they wrote.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ from federation.events.merge import pick_winner
 from souverix.trust.principals import is_member
 from souverix.v1 import audit_pb2, outage_pb2
 
-#: What a domain hands down to those below it. "" is the domain itself, with its rules.
-INHERITED = frozenset({"", "policies", "jobs", "bindings", "artifacts", "revocations"})
+#: The resource collections that subdomains inherit. The empty string stands for the domain's own spec.
+INHERITED_COLLECTIONS = frozenset({"", "policies", "jobs", "bindings", "artifacts", "revocations"})
 
 
-class Decisions:
-    """The decisions that concern the subtree of `domain`, for one answer. `link` is the domain below the link."""
+class DecisionReader:
+    """Reads the decisions that affect the subtree of `domain`. `link` is the domain at the child end of the failed
+    link.
+    """
 
     def __init__(
         self, replica: Replica, domain: str, link: str, events: Mapping[StreamId, range]
@@ -41,104 +43,131 @@ class Decisions:
         self._domain, self._link, self._events = domain, link, events
 
     def candidates(self, after: Cursor | None) -> Iterator[Cursor]:
-        """Yields the events after a cursor that may be decisions, newest first. Reads nothing from the log."""
+        """Yields the events after a cursor that may be decisions, newest first, without reading the event log."""
         tree = self._state.authority
-        above = {*tree.controllers_above(self._own_domain)} - {self._state.controller}
+        upstream_controllers = {*tree.controllers_above(self._own_domain)} - {
+            self._state.controller
+        }
         streams = (
             stream
             for stream in self._events
             if stream.lane
-            in ((Lane.CONTROL, Lane.STATE) if stream.origin.controller in above else (Lane.AUDIT,))
+            in (
+                (Lane.CONTROL, Lane.STATE)
+                if stream.origin.controller in upstream_controllers
+                else (Lane.AUDIT,)
+            )
         )
-        return heapq.merge(*(self._of(s, after) for s in streams), key=lambda each: each.rank)
+        return heapq.merge(
+            *(self._of(stream_id, after) for stream_id in streams), key=lambda cursor: cursor.rank
+        )
 
     def _of(self, stream: StreamId, after: Cursor | None) -> Iterator[Cursor]:
-        held, numbers = self._state.streams[stream], self._events[stream][::-1]
-        index = held.index
+        stream_state, sequences = self._state.streams[stream], self._events[stream][::-1]
+        index = stream_state.index
 
-        def cursor(number: int) -> Cursor:
-            return Cursor(index.made_by(index.run_of(number)), stream, number)
+        def cursor(sequence: int) -> Cursor:
+            return Cursor(index.made_by(index.run_of(sequence)), stream, sequence)
 
-        def declarations_after(number: int) -> int:
-            counts = index.counts_after(number)
+        def declarations_after(sequence: int) -> int:
+            counts = index.counts_after(sequence)
             return sum(counts.values()) - counts["message"]
 
         if after is not None:
-            numbers = numbers[bisect_right(numbers, after.rank, key=lambda n: cursor(n).rank) :]
-        while numbers:
-            if stream.lane is Lane.STATE:  # Skip the runs that hold only reports of nodes.
-                later = declarations_after(index.last_of(index.run_of(numbers[0])))
-                skipped = bisect_left(numbers, later + 1, key=lambda n: declarations_after(n - 1))
-                numbers = numbers[skipped:]
-            yield from map(cursor, numbers[:1])
-            numbers = numbers[1:]
+            sequences = sequences[
+                bisect_right(sequences, after.rank, key=lambda n: cursor(n).rank) :
+            ]
+        while sequences:
+            if stream.lane is Lane.STATE:  # Skip event runs that contain only node reports.
+                later_count = declarations_after(index.last_of(index.run_of(sequences[0])))
+                skipped = bisect_left(
+                    sequences, later_count + 1, key=lambda n: declarations_after(n - 1)
+                )
+                sequences = sequences[skipped:]
+            yield from map(cursor, sequences[:1])
+            sequences = sequences[1:]
 
     async def at(self, cursor: Cursor) -> outage_pb2.OutageDecision | None:
-        """Returns the decision that an event is, if it is one. Raises `OutOfReach` or `LogError`."""
-        _, stream, number = cursor
-        held, tree = self._state.streams[stream], self._state.authority
-        if number > held.applied or held.has_skipped(number):
+        """Returns the decision at a cursor, or None if the event is not a relevant decision.
+
+        Raises `ReadLimitExceeded` or `LogError`.
+        """
+        _, stream, sequence = cursor
+        stream_state, tree = self._state.streams[stream], self._state.authority
+        if sequence > stream_state.applied or stream_state.has_skipped(sequence):
             return None
-        past = await self.reader.event_at(stream, number)
-        if past is None:
+        historical = await self.reader.event_at(stream, sequence)
+        if historical is None:
             return None
-        is_derived = past.write.aspect != AUDIT
-        entry = await self._derived(past) if is_derived else entry_of(stream, number, past.event)
-        if entry is None or not (is_derived or _has_written(entry.record)):
+        is_derived = historical.write.aspect != AUDIT
+        entry = (
+            await self._derived(historical)
+            if is_derived
+            else entry_of(stream, sequence, historical.event)
+        )
+        if entry is None or not (is_derived or _is_change(entry.record)):
             return None
         record = entry.record
-        names = {each.resource or record.resource for each in record.changes} or {record.resource}
+        names = {change.resource or record.resource for change in record.changes} or {
+            record.resource
+        }
         if not (tree.is_within(stream.domain, self._domain) or any(map(self._applies, names))):
             return None
-        served = tree.domain_served_by(stream.origin.controller) or stream.domain
-        is_above = not tree.is_within(served, self._link)
-        return outage_pb2.OutageDecision(entry=entry, upstream=is_above, derived=is_derived)
+        writer_domain = tree.domain_served_by(stream.origin.controller) or stream.domain
+        is_upstream = not tree.is_within(writer_domain, self._link)
+        return outage_pb2.OutageDecision(entry=entry, upstream=is_upstream, derived=is_derived)
 
     def _applies(self, resource: str) -> bool:
-        """Tells whether a resource is in the subtree, or is handed down to it."""
+        """Returns whether a resource is in the subtree or is inherited by it."""
         tree = self._state.authority
         kind, owner, collection, *_ = *resource.split("/"), "", ""
         if kind != "domains":
             homes = self._state.domains_of_subject.get(resource, ())
             return any(tree.is_within(home, self._domain) for home in homes)
-        is_inherited = collection in INHERITED and tree.is_within(self._domain, owner)
+        is_inherited = collection in INHERITED_COLLECTIONS and tree.is_within(self._domain, owner)
         return is_inherited or tree.is_within(owner, self._domain)
 
-    async def _derived(self, past: HistoricalEvent) -> audit_pb2.AuditEntry | None:
-        key, body = past.ref.key, past.write.body()
-        aspect, replaced = key.aspect, causal_predecessors(past.ref, past.event)
+    async def _derived(self, historical: HistoricalEvent) -> audit_pb2.AuditEntry | None:
+        key, body = historical.ref.key, historical.write.body()
+        aspect, predecessors = key.aspect, causal_predecessors(historical.ref, historical.event)
         is_declared = aspect.contested or aspect.options.HasField("write")
-        is_by_person = is_member(past.write.principal) and aspect not in UNAUDITED_ASPECTS
-        if not (is_declared or is_by_person or aspect in (COMMAND_CANCEL, REVOCATION)):
+        is_by_user = is_member(historical.write.principal) and aspect not in UNAUDITED_ASPECTS
+        if not (is_declared or is_by_user or aspect in (COMMAND_CANCEL, REVOCATION)):
             return None
-        if aspect == EXISTENCE and body.exists:  # The value that was written with it says more.
+        # The value written alongside it is more informative.
+        if aspect == EXISTENCE and body.exists:
             return None
         record = audit_pb2.AuditRecord(
-            principal=past.write.principal,
+            principal=historical.write.principal,
             verb="delete" if aspect == EXISTENCE else "set",
             resource=audit_resource_name(key.domain, key.subject),
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             justification=getattr(body, "reason", ""),
         )
-        # The reader may have no role in the domain from which a node came.
-        earlier = [await self.reader.event(ref) if ref.key == key else None for ref in replaced]
-        writes = [each.write for each in earlier if each is not None]
-        is_known = len(writes) == len(earlier)
-        old = (
+        # Do not read values from a node's former domain, where the caller may have no role.
+        earlier_events = [
+            await self.reader.event(ref) if ref.key == key else None for ref in predecessors
+        ]
+        writes = [event.write for event in earlier_events if event is not None]
+        is_known = len(writes) == len(earlier_events)
+        old_value = (
             pick_winner(key, merge_writes(writes), self._state.rank).body()
             if writes and is_known
             else None
         )
-        changes = changes_between(aspect, old, body)
-        add_changes(record, changes if is_known else ((f, "(unknown)", v) for f, _, v in changes))
+        changes = changes_between(aspect, old_value, body)
+        add_changes(
+            record,
+            changes if is_known else ((field, "(unknown)", value) for field, _, value in changes),
+        )
         return audit_pb2.AuditEntry(
             domain=key.domain,
-            controller=past.write.origin.controller,
-            time=timestamp(hlc_to_ms(past.event.stamp)),
+            controller=historical.write.origin.controller,
+            time=timestamp(hlc_to_ms(historical.event.stamp)),
             record=record,
         )
 
 
-def _has_written(record: audit_pb2.AuditRecord) -> bool:
-    """Tells decisions from reads, refusals and observations."""
+def _is_change(record: audit_pb2.AuditRecord) -> bool:
+    """Returns whether an audit record describes a change, as opposed to a read, rejection or observation."""
     return bool(record.changes) and record.origin != audit_pb2.AUDIT_ORIGIN_CONFLICT

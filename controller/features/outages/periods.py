@@ -1,8 +1,15 @@
-"""Derives outages from the records of a link, and tells which events belong to one (decision 159).
+"""Derives outages from a link's records, and determines which events belong to each outage.
 
-At an end of the link, these are the events that were committed here from the last contact until both were in sync
-again. That needs no other clock. Elsewhere, the order of arrival also shows the delays of other links, so the writers'
-timestamps decide. Times are in milliseconds since the epoch.
+Both endpoints of a link record its state. The *near* end is the endpoint closer to this controller, or this controller
+itself. The *far* end is the other endpoint. Times are in milliseconds since the epoch.
+
+Invariant: at an endpoint, an outage includes every event committed locally between the last contact and the moment when
+both sides were in sync again, regardless of other controllers' clocks. For example, a region last hears from a zone at
+10:00 and has caught up at 12:00. A zone event that arrives at 11:59 belongs to the outage, even if the zone's clock
+dated it 09:00.
+
+At any other controller, arrival times also reflect delays on other links, so the writers' timestamps are used instead.
+This design is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -17,15 +24,15 @@ from federation.events.identifiers import StreamId
 from federation.rules.streams import StreamState
 from souverix.internal.v1 import facts_pb2
 
-#: The time and the offset of what has not happened yet.
+#: Sentinel time and offset for something that has not happened yet.
 NEVER = 1 << 62
 
-#: Both ends record the end of an outage within this time: each looks once a second, and the record has to travel.
-SAME_END_MS = 5_000
+#: Both endpoints record the end of an outage within this time. It covers their one-second polling and the transit time.
+END_TOLERANCE_MS = 5_000
 
 
 class LinkRecord(NamedTuple):
-    """What one end has recorded about a link, with the offset and the time of its commit here."""
+    """A link state recorded by one endpoint, with the offset and time of its local commit."""
 
     link: facts_pb2.PeerLink
     offset: int
@@ -33,109 +40,133 @@ class LinkRecord(NamedTuple):
 
     @property
     def is_up(self) -> bool:
-        """Whether the link is open from now on."""
+        """Whether the link is up after this record."""
         return self.link.state != facts_pb2.PEER_LINK_STATE_DOWN
 
     @property
     def is_in_sync(self) -> bool:
-        """Whether all that waited has arrived."""
+        """Whether the entire backlog had been synced."""
         return self.is_up or self.link.HasField("next_sync_time")
 
 
-class Period(NamedTuple):
-    """One outage. Its times are by the clock of the end that recorded it."""
+class OutagePeriod(NamedTuple):
+    """One outage. Times are according to the clock of the endpoint that recorded it."""
 
-    #: 0: not known.
+    #: 0 if unknown.
     start_ms: int
     end_ms: int = NEVER
-    #: The commits with its first and its last record.
+    #: The log offsets of the outage's first and last records.
     start_offset: int = NEVER
     end_offset: int = NEVER
-    #: When its last record was committed here.
+    #: When the outage's last record was committed locally.
     arrival_ms: int = NEVER
     is_planned: bool = False
-    #: The same outage as the farther end has recorded it.
-    far: Period | None = None
+    #: The same outage as recorded by the far end.
+    far: OutagePeriod | None = None
 
-    def ending_at(self, end_ms: int) -> Period:
-        """Returns a period of the same length with another end."""
+    def ending_at(self, end_ms: int) -> OutagePeriod:
+        """Returns this period shifted so that it ends at `end_ms`."""
         return self._replace(start_ms=max(0, self.start_ms + end_ms - self.end_ms), end_ms=end_ms)
 
-    def overlaps(self, other: Period) -> bool:
-        """Tells whether two periods have some time in common."""
+    def overlaps(self, other: OutagePeriod) -> bool:
+        """Returns whether two periods overlap."""
         return self.start_ms < other.end_ms and other.start_ms < self.end_ms
 
 
-def periods_of(records: Iterable[LinkRecord]) -> Iterator[Period]:
-    """Yields the outages in the records of one end. Both are ordered oldest first."""
+def derive_periods(records: Iterable[LinkRecord]) -> Iterator[OutagePeriod]:
+    """Yields the outages in one endpoint's records. The records and the outages are both ordered oldest first."""
     period = None
     for record in records:
         time_ms = record.link.time.ToMilliseconds()
         if not record.is_in_sync:
             heard_ms = record.link.last_heard_time.ToMilliseconds()
-            period = period or Period(heard_ms, start_offset=record.offset)
+            period = period or OutagePeriod(heard_ms, start_offset=record.offset)
             period = period._replace(is_planned=False)
             continue
         if period is not None:
             yield period._replace(
                 end_ms=time_ms, end_offset=record.offset, arrival_ms=record.arrival_ms
             )
-        # What this sync has brought in its last millisecond belongs to the time before it.
-        planned = Period(time_ms + 1, start_offset=record.offset, is_planned=True)
+        # Events synced in the last millisecond of this connection belong to the preceding outage.
+        planned = OutagePeriod(time_ms + 1, start_offset=record.offset, is_planned=True)
         period = None if record.is_up else planned
     if period is not None:
         yield period
 
 
-def joined(near: Sequence[Period], far: Iterable[Period], *, is_end: bool) -> list[Period]:
-    """Returns the outages of both ends, each once, newest first. An end that was not running has recorded none.
+def merge_periods(
+    near: Sequence[OutagePeriod], far: Iterable[OutagePeriod], *, is_end: bool
+) -> list[OutagePeriod]:
+    """Merges the outages recorded by both endpoints, newest first and without duplicates.
 
-    `near` is ordered oldest first. `is_end`: this controller is the nearer end.
+    Both lists are needed because an endpoint records nothing while it is down. `near` must be ordered oldest first.
+    `is_end` is true if this controller is the near end.
     """
     periods = list(near)
-    for each in far:
-        # The index of a stream limits timestamps in the same way.
-        dated = each.ending_at(min(each.end_ms, each.arrival_ms + MAX_AHEAD_MS))
-        placed = each.ending_at(each.arrival_ms) if is_end else dated
-        by_time = bisect_left(near, placed.end_ms, key=lambda period: period.start_ms) - 1
-        by_arrival = bisect_left(near, each.arrival_ms - SAME_END_MS, key=lambda p: p.arrival_ms)
-        if by_time >= 0 and near[by_time].overlaps(placed):
-            periods[by_time] = near[by_time]._replace(far=dated)
+    for far_period in far:
+        # Cap timestamps in the same way as the stream index.
+        capped_period = far_period.ending_at(
+            min(far_period.end_ms, far_period.arrival_ms + MAX_AHEAD_MS)
+        )
+        local_period = far_period.ending_at(far_period.arrival_ms) if is_end else capped_period
+        time_index = bisect_left(near, local_period.end_ms, key=lambda period: period.start_ms) - 1
+        arrival_index = bisect_left(
+            near, far_period.arrival_ms - END_TOLERANCE_MS, key=lambda p: p.arrival_ms
+        )
+        if time_index >= 0 and near[time_index].overlaps(local_period):
+            periods[time_index] = near[time_index]._replace(far=capped_period)
         elif (
-            by_arrival < len(near)
-            and near[by_arrival].arrival_ms <= each.arrival_ms + SAME_END_MS
-            and periods[by_arrival].far is None
+            arrival_index < len(near)
+            and near[arrival_index].arrival_ms <= far_period.arrival_ms + END_TOLERANCE_MS
+            and periods[arrival_index].far is None
         ):
-            periods[by_arrival] = near[by_arrival]._replace(far=dated)
+            periods[arrival_index] = near[arrival_index]._replace(far=capped_period)
         else:
-            periods.append(placed._replace(far=dated))
+            periods.append(local_period._replace(far=capped_period))
     return sorted(periods, key=lambda period: (period.end_offset, period.start_ms), reverse=True)
 
 
-def has_delayed(period: Period, held: StreamState, listed: range) -> bool:
-    """Tells whether a stream has events after those `listed` that were made during an outage, by their timestamps."""
-    later, made_ms = range(listed.stop, held.received + 1), partial(_made_ms, held)
-    first = bisect_left(later, period.start_ms, key=made_ms)
-    return first < bisect_left(later, period.end_ms - SAME_END_MS, key=made_ms)
+def has_delayed_events(period: OutagePeriod, stream_state: StreamState, listed: range) -> bool:
+    """Returns whether a stream has events after the `listed` range whose timestamps fall within the outage."""
+    later_sequences, write_time_ms = (
+        range(listed.stop, stream_state.received + 1),
+        partial(_write_time_ms, stream_state),
+    )
+    first = bisect_left(later_sequences, period.start_ms, key=write_time_ms)
+    return first < bisect_left(later_sequences, period.end_ms - END_TOLERANCE_MS, key=write_time_ms)
 
 
-def _made_ms(held: StreamState, number: int) -> int:
-    return hlc_to_ms(held.index.made_by(held.index.run_of(number)))
+def _write_time_ms(stream_state: StreamState, sequence: int) -> int:
+    return hlc_to_ms(stream_state.index.made_by(stream_state.index.run_of(sequence)))
 
 
-def events_in(
-    period: Period, stream: StreamId, held: StreamState, far_end: str, *, is_end: bool
+def find_outage_events(
+    period: OutagePeriod, stream: StreamId, stream_state: StreamState, far_end: str, *, is_end: bool
 ) -> range:
-    """Returns the numbers of a stream's received events that belong to an outage."""
-    index, numbers = held.index, range(1, held.received + 1)
-    made_ms = partial(_made_ms, held)
-    own = period.far if stream.origin.controller == far_end else None
-    last_made = bisect_right(numbers, (own or period).end_ms, key=made_ms)
+    """Returns the sequence numbers of a stream's received events that belong to an outage.
+
+    Args:
+        period: The outage.
+        stream: The event stream.
+        stream_state: This controller's state for the stream, including its index.
+        far_end: The ID of the controller at the far end of the link.
+        is_end: Whether this controller is the near end. If not, only the writers' timestamps are used.
+    """
+    index, sequences = stream_state.index, range(1, stream_state.received + 1)
+    write_time_ms = partial(_write_time_ms, stream_state)
+    writer_period = period.far if stream.origin.controller == far_end else None
+    last_written = bisect_right(sequences, (writer_period or period).end_ms, key=write_time_ms)
     if not is_end:
-        return numbers[bisect_left(numbers, (own or period).start_ms, key=made_ms) : last_made]
-    # Offsets, where there are some: this controller's clock may have been set meanwhile.
-    noticed = bisect_right(numbers, period.start_offset, key=index.offset_holding)
-    first = bisect_left(numbers[:noticed], period.start_ms, key=lambda n: index.time_ms_of(n) or 0)
-    last = bisect_right(numbers, period.end_offset, key=index.offset_holding)
-    # The lanes travel independently, so some events arrive after the farther end's record.
-    return numbers[first : max(last, last_made) if own else last]
+        return sequences[
+            bisect_left(
+                sequences, (writer_period or period).start_ms, key=write_time_ms
+            ) : last_written
+        ]
+    # Prefer log offsets to times, because this controller's clock may have been adjusted during the outage.
+    detection_index = bisect_right(sequences, period.start_offset, key=index.offset_holding)
+    first = bisect_left(
+        sequences[:detection_index], period.start_ms, key=lambda n: index.time_ms_of(n) or 0
+    )
+    last = bisect_right(sequences, period.end_offset, key=index.offset_holding)
+    # Lanes are synced independently, so some events arrive after the far end's link record.
+    return sequences[first : max(last, last_written) if writer_period else last]

@@ -1,4 +1,4 @@
-"""This controller's place in the federation: bootstrap, sync sessions, bundles and signing keys."""
+"""This controller's federation membership: bootstrap, sync sessions, bundles and signing keys."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from souverix.v1 import controller_pb2, signing_key_pb2
 
 
 def install(host: Host) -> None:
-    """Syncs with the parent and the children. Raises `ConfigError` if the bundle key cannot be used."""
+    """Sets up sync with the parent and child controllers. Raises `ConfigError` if the bundle key is unusable."""
     replica, links = host.replica, host.links
     host.run_on_leader(Bootstrap(replica))
     _install_sync(host)
@@ -43,13 +43,13 @@ def install(host: Host) -> None:
     controllers = ControllerService(
         replica, links, bundles.ledger, host.payloads, lambda: len(host.node_links.links)
     )
-    listing = ControllerList(
+    controller_list = ControllerList(
         replica, links, bundles.ledger, lambda: host.get(LagRecorder).measure()
     )
     host.serve(
         controller_pb2,
         controllers,
-        listing,
+        controller_list,
         bundles,
         UnappliedBatchMethods(replica),
         MembershipConfirmation(replica, links),

@@ -1,4 +1,4 @@
-"""The status of one controller, its links to other controllers, and its streams of events."""
+"""ControllerService: this controller's status, peers and event streams."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from souverix.version import VERSION
 DEFAULT_SYNC_TIMEOUT_S = 60.0
 MAX_SYNC_TIMEOUT_S = 3600.0
 
-#: The fields of `Peer` about exchanged bundles. The ledger uses the same names.
-_EXCHANGED: Final = {"export_time", "import_time", "imported_counter", "imported_create_time"}
+#: The `Peer` fields that describe bundle exchanges. The bundle ledger uses the same field names.
+_BUNDLE_FIELDS: Final = {"export_time", "import_time", "imported_counter", "imported_create_time"}
 
 
 class ControllerService(ServicePart):
-    """The service of one replica. `connected_nodes` returns the number of connected nodes."""
+    """Implements the core ControllerService RPCs. `connected_nodes` returns the number of connected nodes."""
 
     def __init__(
         self,
@@ -59,14 +59,16 @@ class ControllerService(ServicePart):
     async def list_peers(
         self, request: controller_pb2.ListPeersRequest, caller: Caller
     ) -> controller_pb2.ListPeersResponse:
-        """Returns the parent and the children. Only the leader has links, so other replicas refuse."""
+        """Returns the parent and child controllers. Standbys reject the request, because only the leader has sync
+        links.
+        """
         self._replica.require_leader()
         peers = [await self._peer(view) for view in self._links.peers()]
         return controller_pb2.ListPeersResponse(peers=peers)
 
     async def backlog_for(self, controller: str) -> connectivity_pb2.SyncBacklog | None:
-        """Returns what a peer has not acknowledged; None if that is not known."""
-        view = next((each for each in self._links.peers() if each.controller == controller), None)
+        """Returns the backlog that a peer has not acknowledged, or None if it is unknown."""
+        view = next((link for link in self._links.peers() if link.controller == controller), None)
         if view is None or not self._replica.is_leader:
             return None
         peer = await self._peer(view)
@@ -75,15 +77,17 @@ class ControllerService(ServicePart):
     async def get_site(
         self, request: controller_pb2.GetSiteRequest, caller: Caller
     ) -> controller_pb2.GetSiteResponse:
-        """Returns this controller's place in the federation."""
+        """Returns this controller's position in the domain tree."""
         return site_of(self._replica, self._replica.authorizer.sees(caller))
 
     async def get_status(
         self, request: controller_pb2.GetStatusRequest, caller: Caller
     ) -> controller_pb2.GetStatusResponse:
-        """Returns the status of this controller. Values that the log cannot provide now are left out."""
+        """Returns this controller's status. If the event log is unavailable, the fields that depend on it are
+        omitted.
+        """
         replica, config = self._replica, self._replica.config
-        sees = replica.authorizer.sees(caller)
+        is_visible = replica.authorizer.sees(caller)
         status = controller_pb2.GetStatusResponse(
             controller=config.controller.id,
             replica=config.controller.replica,
@@ -97,15 +101,16 @@ class ControllerService(ServicePart):
             clock=timestamp(max(wall_clock_ms(), hlc_to_ms(replica.state.clock))),
             version=VERSION,
             connected_nodes=self._connected_nodes(),
-            missing_payloads=self._payloads.missing if sees(self._own_domain) else (),
+            missing_payloads=self._payloads.missing if is_visible(self._own_domain) else (),
             retained_history=[
-                _retained_history("", config.history),
+                _to_retention_message("", config.history),
                 *(
-                    _retained_history(
-                        each.domain, effective_retention(config.history, replica.state, each.domain)
+                    _to_retention_message(
+                        override.domain,
+                        effective_retention(config.history, replica.state, override.domain),
                     )
-                    for each in config.history.domains
-                    if sees(each.domain)
+                    for override in config.history.domains
+                    if is_visible(override.domain)
                 ),
             ],
         )
@@ -159,47 +164,49 @@ class ControllerService(ServicePart):
         if request.HasField("timeout"):
             timeout_s = min(request.timeout.ToTimedelta().total_seconds(), MAX_SYNC_TIMEOUT_S)
         if timeout_s <= 0:
-            raise InvalidField("timeout", "must be longer than nothing; leave it out for 60 s")
+            raise InvalidField("timeout", "must be positive; omit it to use the default of 60s")
         self._replica.require_leader()
         if self._replica.config.parent is None:
             raise WrongState(
-                "this is the root's controller: it has no parent to sync with; children dial it",
+                "the root controller has no parent to sync with; start the sync at a child controller",
                 domain=self._replica.config.controller.domain,
             )
         now = asyncio.get_running_loop().time
-        end = now() + timeout_s
+        deadline_s = now() + timeout_s
         async with aclosing(self._links.sync_now(timeout_s)) as steps:
             async for view in steps:
                 yield controller_pb2.SyncNowResponse(parent=await self._peer(view))
         parent = await self._peer(self._links.peers()[0])
-        yield controller_pb2.SyncNowResponse(parent=parent, in_sync=now() < end)
+        yield controller_pb2.SyncNowResponse(parent=parent, in_sync=now() < deadline_s)
 
     async def list_streams(
         self, request: controller_pb2.ListStreamsRequest, caller: Caller
     ) -> controller_pb2.ListStreamsResponse:
-        """Returns how far each stream has arrived here."""
-        covers = domain_filter(self._replica, request)
+        """Returns the received and applied positions of each event stream."""
+        in_scope = domain_filter(self._replica, request)
         state = self._replica.state
         reply = controller_pb2.ListStreamsResponse()
         for stream in sorted(state.streams):
-            if covers(stream.domain):
+            if in_scope(stream.domain):
                 stream_state = state.streams[stream]
-                waiting = stream_state.waiting_reason if stream_state.waiting else ""
-                quarantined = len(stream_state.waiting) if stream_state.quarantine_reason else 0
+                waiting_reason = stream_state.waiting_reason if stream_state.waiting else ""
+                quarantined_count = (
+                    len(stream_state.waiting) if stream_state.quarantine_reason else 0
+                )
                 reply.streams.add(
                     stream=stream_to_message(stream),
                     received=stream_state.received,
                     applied=stream_state.applied,
-                    pending_reason=stream_state.quarantine_reason or waiting,
+                    pending_reason=stream_state.quarantine_reason or waiting_reason,
                     chain_hash=stream_state.chain_hash.hex(),
-                    unapplied_batches=state.evidence.undecided(stream) + quarantined,
+                    unapplied_batches=state.evidence.undecided(stream) + quarantined_count,
                 )
         return reply
 
     async def _peer(self, view: PeerView) -> controller_pb2.Peer:
-        exchanged = await asyncio.to_thread(self._ledger.peer, view.controller)
+        ledger_entry = await asyncio.to_thread(self._ledger.peer, view.controller)
         debt, now_ms = view.debt, wall_clock_ms()
-        if debt is None and exchanged is not None:
+        if debt is None and ledger_entry is not None:
             debt = self._debt_by_bundle(view.controller, now_ms)
         peer = controller_pb2.Peer(
             controller=view.controller,
@@ -208,7 +215,7 @@ class ControllerService(ServicePart):
             state=peer_state(view),
             address=view.address,
             last_seen_time=optional_timestamp(view.last_seen_ms),
-            lag=_lag(debt, view.last_in_sync_ms, now_ms) if debt is not None else None,
+            lag=_to_lag_message(debt, view.last_in_sync_ms, now_ms) if debt is not None else None,
             last_error=view.last_error,
             limit_uses=[
                 child_limit_pb2.LimitUse(
@@ -231,8 +238,8 @@ class ControllerService(ServicePart):
             next_sync_time=optional_timestamp(view.next_sync_ms),
             **{
                 field.name: value
-                for field, value in (exchanged.ListFields() if exchanged is not None else ())
-                if field.name in _EXCHANGED
+                for field, value in (ledger_entry.ListFields() if ledger_entry is not None else ())
+                if field.name in _BUNDLE_FIELDS
             },
         )
         is_sending = view.phase is not SyncPhase.CLOSED and view.next_sync_ms is None
@@ -244,7 +251,7 @@ class ControllerService(ServicePart):
         return peer
 
     def _debt_by_bundle(self, controller: str, now_ms: int) -> SyncDebt:
-        """Returns how far a peer is behind by what its bundles acknowledged."""
+        """Computes a peer's sync debt from the acknowledgements in its bundles."""
         state = self._replica.state
         scope = get_bundle_peer(self._replica.config, state, controller).scope
         peer_positions = self._ledger.held(controller, state)
@@ -252,18 +259,20 @@ class ControllerService(ServicePart):
 
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:
-    """Returns the state of a link. It is catching up while the peer lacks more than the reports of this tick."""
+    """Returns a link's state. A peer counts as catching up if it is missing more than the latest batch of node
+    reports.
+    """
     if view.phase is SyncPhase.CLOSED and view.next_sync_ms is not None:
         return controller_pb2.PEER_STATE_SCHEDULED
     if view.phase is SyncPhase.CLOSED:
         return controller_pb2.PEER_STATE_DISCONNECTED
     if view.phase is not SyncPhase.SYNCING:
         return controller_pb2.PEER_STATE_HANDSHAKE
-    behind = view.debt is not None and view.debt.events > 0 and not view.lacks_only_new_reports
-    return controller_pb2.PEER_STATE_CATCHING_UP if behind else controller_pb2.PEER_STATE_LIVE
+    is_behind = view.debt is not None and view.debt.events > 0 and not view.lacks_only_new_reports
+    return controller_pb2.PEER_STATE_CATCHING_UP if is_behind else controller_pb2.PEER_STATE_LIVE
 
 
-def _lag(
+def _to_lag_message(
     debt: SyncDebt, last_in_sync_ms: int | None, now_ms: int
 ) -> connectivity_pb2.ReplicationLag:
     lag = connectivity_pb2.ReplicationLag(
@@ -283,7 +292,7 @@ def _lag(
     return lag
 
 
-def _retained_history(
+def _to_retention_message(
     domain: str, retained_history: HistoryRetention
 ) -> controller_pb2.RetainedHistory:
     return controller_pb2.RetainedHistory(

@@ -1,6 +1,6 @@
-"""Writes what a new controller needs first: at the root, the genesis and the root domain's CA.
+"""Writes a new controller's initial records. At the root, these are the genesis record and the root domain's CA.
 
-Runs when a leadership begins, and writes only what is missing.
+Bootstrap runs whenever a replica becomes the leader, and skips records that already exist.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ _log = logging.getLogger(__name__)
 
 
 class Bootstrap:
-    """The first writes of each leadership of one replica."""
+    """The leader task that writes the initial records."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
     async def run(self, journal: Journal) -> None:
-        """Writes what is missing. Raises `ConfigError`."""
-        await _write_missing(self._replica, journal)
-        await asyncio.Event().wait()  # A task that returns ends the leadership.
+        """Writes any missing initial records, then waits until cancelled. Raises `ConfigError`."""
+        await _write_initial_records(self._replica, journal)
+        await asyncio.Event().wait()  # Returning from a leader task would give up the leadership.
 
 
-async def _write_missing(replica: Replica, journal: Journal) -> None:
+async def _write_initial_records(replica: Replica, journal: Journal) -> None:
     """Writes the genesis and the root domain's CA if they are missing. Raises `ConfigError`."""
     config = replica.config
     principal = f"controller:{config.controller.id}"
@@ -56,26 +56,30 @@ async def _write_missing(replica: Replica, journal: Journal) -> None:
     await _wait_for_own_authority(replica)
     if config.tls is not None and not config.access_enforced:
         await journal.submit(
-            partial(_audit_not_enforced, own=config.controller.domain, principal=principal)
+            partial(_audit_rbac_disabled, own=config.controller.domain, principal=principal)
         )
     await publish_root_ca_if_missing(replica, journal)
 
 
-def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:
-    """Audits, at the start of each leadership, that anybody with a certificate may do everything on this controller."""
+def _audit_rbac_disabled(proposal: Proposal, own: str, principal: str) -> None:
+    """Records in the audit log that RBAC is disabled, which gives every certificate holder full access to this
+    controller.
+    """
     record = audit_pb2.AuditRecord(
         principal=principal,
         action="access.not_enforced",
         resource=f"domains/{own}",
         source="configuration",
         outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
-        message='access.mode is "off": no role is asked for',
+        message='RBAC is disabled (access.mode is "off")',
     )
     write_audit(proposal, record, domain=own)
 
 
 def load_genesis(replica: Replica) -> facts_pb2.Genesis:
-    """Returns the configured genesis. Raises `ConfigError` if it cannot begin this controller's log."""
+    """Loads the configured genesis record. Raises `ConfigError` if it is unreadable or not valid for this
+    controller.
+    """
     genesis = _read_genesis(Path(replica.config.trust.genesis))
     _check_genesis(genesis, replica)
     return genesis
@@ -85,33 +89,34 @@ def _read_genesis(path: Path) -> facts_pb2.Genesis:
     try:
         return facts_pb2.Genesis.FromString(path.read_bytes())
     except OSError as error:
-        raise ConfigError(f"trust.genesis {path} cannot be read: {error.strerror}") from error
+        raise ConfigError(f"failed to read trust.genesis file {path}: {error.strerror}") from error
     except DecodeError as error:
-        raise ConfigError(f"trust.genesis {path} holds no genesis") from error
+        raise ConfigError(
+            f"trust.genesis file {path} does not contain a valid genesis record"
+        ) from error
 
 
 def _check_genesis(genesis: facts_pb2.Genesis, replica: Replica) -> None:
-    """Raises `ConfigError` for a genesis that would have no effect once written."""
+    """Raises `ConfigError` if the genesis record does not match this controller's identity, key or root of trust."""
     config = replica.config
     identity = config.controller
     if (genesis.domain, genesis.key.controller) != (identity.domain, identity.id):
         raise ConfigError(
-            f"trust.genesis is of {genesis.key.controller} and domain {genesis.domain}, and this is {identity.id} of "
-            f"domain {identity.domain}"
+            f"trust.genesis was created for controller {genesis.key.controller} in domain "
+            f"{genesis.domain}, but this is controller {identity.id} in domain {identity.domain}"
         )
     if genesis.key.public_key != replica.signer.public_key:
         raise ConfigError(
-            "trust.genesis was made for another key than trust.signing_key; make it anew with both keys"
+            "trust.genesis does not match trust.signing_key; recreate it with `souverix-controller genesis`"
         )
     if not replica.state.keys.roots.is_genesis_valid(genesis):
         raise ConfigError(
-            "trust.genesis is not signed by the key of trust.root_public_key, and no trust.root_chain leads from that "
-            "key to the one that signed it"
+            "trust.genesis is not signed by trust.root_public_key, or by a successor key in trust.root_chain"
         )
 
 
 async def _wait_for_own_authority(replica: Replica) -> None:
-    """Waits until this controller's place in the domain tree is known. The parent sends it at the first contact."""
+    """Waits until this controller's position in the domain tree is known. The parent sends it during the first sync."""
     own_domain, has_logged = replica.config.controller.domain, False
     with replica.changes.subscribe() as subscription:
         while replica.state.authority.path_of(own_domain) is None:

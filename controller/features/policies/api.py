@@ -9,7 +9,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
-from controller.features.nodes.reads import snapshot_of
+from controller.features.nodes.reads import take_node_snapshot
 from controller.features.policies.advice import advise
 from controller.features.policies.effects import Edits, PlanAccess, PolicyEffects
 from controller.features.policies.preview import build_node_preview
@@ -114,7 +114,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         subtree = self._state.authority.subtree_of(policy.domain)
         await self._replica.nodes.caught_up()
         freshness = current_freshness(self._replica)
-        snapshot = snapshot_of(self._replica, freshness, subtree)
+        snapshot = take_node_snapshot(self._replica, freshness, subtree)
         is_selected = snapshot.columns.in_domains(set(subtree)) & _evaluate_filter(
             snapshot, f'policy = "{policy.id}"'
         )
@@ -168,7 +168,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             edited_policy.spec if edited_policy else stored_spec
         )  # A deletion rolls out under the last strategy.
         if spec.HasField("strategy"):
-            snapshot = snapshot_of(self._replica, freshness, subtree)
+            snapshot = take_node_snapshot(self._replica, freshness, subtree)
             plan, blockers = plan_rollout(
                 state, snapshot, request.name, spec.strategy, effects.updated_rows()
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from controller.auth.caller import Caller
-from controller.features.nodes.reads import snapshot_of
+from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.status import rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
@@ -68,7 +68,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         check_domain(state, domain)
         await replica.nodes.caught_up()
         subtree = state.authority.subtree_of(domain)
-        snapshot = snapshot_of(replica, current_freshness(replica), subtree)
+        snapshot = take_node_snapshot(replica, current_freshness(replica), subtree)
         rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
         rows = rows[rollout_filter(spec.node_filter, domain)(snapshot, rows)]
         topmost = replica.authorizer.topmost(OVERRIDING_ROLE, caller, domain)

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from controller.auth.caller import Caller
-from controller.features.nodes.reads import snapshot_of
+from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.accounts import outstanding_slots
 from controller.features.rollouts.api import require_rollout_status
 from controller.features.rollouts.counts import ACTIVE, NODE_STATES, count_nodes
@@ -86,7 +86,7 @@ class RolloutReports(ServicePart):
         for name in subtree:
             if rollout := read_rollout(state, run._replace(domain=name)):
                 selection = RolloutNodes(state, rollout).select(
-                    snapshot_of(self._replica, freshness, [name])
+                    take_node_snapshot(self._replica, freshness, [name])
                 )
                 domains.append(_DomainReport(state, rollout, selection, name in unreachable))
                 reply.domains.extend(domains[-1].slots())

@@ -13,7 +13,7 @@ import pytest
 
 from controller.features.attention.checks import enrollments as kinds
 from controller.features.enrollment import join, postponing
-from controller.features.moves.progress import absent_nodes
+from controller.features.moves.progress import find_unmigrated_nodes
 from controller.fleet.attestation.bindings import read_active_binding, read_binding_record
 from controller.fleet.enrollment import enrollments
 from controller.replica.node_rules import draft_node
@@ -442,4 +442,6 @@ def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:
     root.submit(lambda p: move_node(p, "nodes/n1", "a", "c", principal="user:test", reason=""))
     assert read_active_binding(root.state, "c", "n1") == expected
     # It has never connected, so the move of its site waits for it.
-    assert list(absent_nodes(root.state, DomainMove(successor="c"), ["nodes/n1"])) == ["n1"]
+    assert list(find_unmigrated_nodes(root.state, DomainMove(successor="c"), ["nodes/n1"])) == [
+        "n1"
+    ]

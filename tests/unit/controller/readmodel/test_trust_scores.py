@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.nodes.reads import whole_node
+from controller.features.nodes.reads import build_full_node
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import timestamp
 from controller.fleet.revocation.targets import revocation_subject
@@ -80,7 +80,7 @@ class Scene:
         self.follower.settle()
         state, now_ms = self.follower.state, self.now_ms + hours * HOUR_MS
         cut = {ZONE: self.now_ms} if is_cut else {}
-        trust = whole_node(state, "nodes/n1", CutOff(state, now_ms, cut)).trust
+        trust = build_full_node(state, "nodes/n1", CutOff(state, now_ms, cut)).trust
         snapshot = Snapshot(self.follower.live.columns, now_ms, cut)
         assert snapshot.column("trust").item() == trust.trust_score
         assert snapshot.column("key_storage").item() == trust.key_storage
@@ -187,9 +187,9 @@ def test_a_revoked_node_has_no_known_good_state(scene: Scene) -> None:
     scene.write(aspects.ACTUAL_STATE, runtime={"health": "RUNTIME_HEALTH_OK"})
     state = scene.region.state
     freshness = CutOff(state, scene.now_ms, {})
-    assert whole_node(state, "nodes/n1", freshness).HasField("last_known_good")
+    assert build_full_node(state, "nodes/n1", freshness).HasField("last_known_good")
     scene.revoke(ZONE, serial_number="1f")
-    assert not whole_node(state, "nodes/n1", freshness).HasField("last_known_good")
+    assert not build_full_node(state, "nodes/n1", freshness).HasField("last_known_good")
 
 
 def test_a_vanished_serial_is_accepted_until_one_appears(scene: Scene) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.nodes.clusters import members_of
+from controller.features.nodes.clusters import find_cluster_members
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
@@ -90,7 +90,7 @@ async def test_members_that_the_caller_does_not_see_are_left_out(fleet: Controll
     await join(fleet, "c", from_domain="b")
     await fleet.replica.nodes.caught_up()
     for visible, count in (("global a b c", 3), ("global c", 0), ("a b c", 0)):
-        members = await members_of(fleet.replica, ["c"], visible.split().__contains__)
+        members = await find_cluster_members(fleet.replica, ["c"], visible.split().__contains__)
         assert members.mask(fleet.replica.nodes.columns).sum() == count
 
 

@@ -13,7 +13,7 @@ from controller.features.alerts.receivers import SupervisedExport
 from controller.features.attention.conditions import Condition
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.storage import DISK_FULL
-from controller.features.metrics.gauges import Gauges
+from controller.features.metrics.gauges import GaugeCollector
 from controller.features.rollouts.gauges import rollout_gauges
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import CertificateSignal, Signals
@@ -44,7 +44,7 @@ async def gauging(
         SupervisedExport(webhook, Mock()).gauges,
         lambda: rollout_gauges(root.replica.state),
     ]
-    gauges = Gauges(root.replica, links, ["n1", "n2"], readers)
+    gauges = GaugeCollector(root.replica, links, ["n1", "n2"], readers)
     looking = asyncio.create_task(gauges.run())
     yield telemetry
     looking.cancel()

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.features.moves.switch import Moved, complete_switch
+from controller.features.moves.switch import DomainMoved, complete_switch
 from controller.replica.node_rules import current_freshness
 from federation.state.moves import known_moves
 from souverix.v1 import (
@@ -70,12 +70,14 @@ async def in_sync(root: Controller, domain: str) -> None:
 
 
 async def stopped_for_the_switch(zone: Controller) -> None:
-    assert isinstance(await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), Moved)
+    assert isinstance(
+        await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), DomainMoved
+    )
     await zone.stop()
 
 
 async def start_successor(tree: Tree, former: str = "zone") -> Controller:
-    """Does what the process of a controller does when its replica has ended with `Moved`."""
+    """Does what the process of a controller does when its replica has ended with `DomainMoved`."""
     config = complete_switch(tree[former].config)
     successor = tree.places[config.controller.domain] = TreeController(config, tree[former].signer)
     await successor.start()

@@ -10,7 +10,7 @@ import pytest
 
 from controller.config.moved import apply_moves, read_moves
 from controller.features.moves import switch
-from controller.features.moves.progress import move_message
+from controller.features.moves.progress import build_move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.facts import exists, find_node_home
@@ -322,7 +322,7 @@ async def test_a_long_problem_of_another_controller_is_cut(tree: Tree) -> None:
     )
     await tree["b"].write(reply_key("b", move), MoveReply(order_id=1, problem="x" * 100_000))
     await until(lambda: read_reply(root.state, move, "b").problem, "the problem")
-    assert 100 < move_message(root.state, move).waiting_for.count("x") < 1024
+    assert 100 < build_move_message(root.state, move).waiting_for.count("x") < 1024
 
 
 async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_successor(

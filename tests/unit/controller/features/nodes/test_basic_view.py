@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.features.nodes.basic_view import fill_basic, keep_basic
+from controller.features.nodes.basic_view import fill_basic_view, reduce_to_basic_view
 from controller.fleet.facts import timestamp
 from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
@@ -54,7 +54,7 @@ def values(document: Any) -> Any:
 def basic_values(nodes: Iterable[node_pb2.Node]) -> list[Any]:
     copies = [*map(deepcopy, nodes)]
     for node in copies:
-        keep_basic(node)
+        reduce_to_basic_view(node)
         for spec in node.effective_desired_state.desired_state.components.values():
             spec.ClearField("configuration")
     return [values(MessageToDict(node)) for node in copies]
@@ -80,7 +80,7 @@ def test_the_columns_give_the_values_and_the_table_of_whole_nodes(
         assert summary is not None
         if not summary.conflicted:
             basic = node_pb2.Node()
-            fill_basic(basic, node_id, summary, CutOff(follower.state, now_ms, unknown))
+            fill_basic_view(basic, node_id, summary, CutOff(follower.state, now_ms, unknown))
             assert [values(MessageToDict(basic))] == basic_values([whole[node_id]])
             assert format_row(TABLE, basic) == format_row(TABLE, whole[node_id])
 

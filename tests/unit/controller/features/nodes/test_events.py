@@ -11,7 +11,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.features.commands.targets import find_matching_nodes
 from controller.features.nodes import events as fleet_events
-from controller.features.nodes.reads import whole_node
+from controller.features.nodes.reads import build_full_node
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
@@ -249,7 +249,7 @@ async def test_drift_events_agree_with_the_twin_of_every_time(
             )
             facts = await past.nodes_at(root.replica, [subject], time_ms)
             try:
-                then = whole_node(facts, subject, Freshness(facts.state, "global", time_ms))
+                then = build_full_node(facts, subject, Freshness(facts.state, "global", time_ms))
             except NotFound:
                 assert expected == "UNKNOWN"
                 continue
@@ -264,13 +264,13 @@ async def test_pages_and_windows_join_to_the_whole(
     middle = whole[len(whole) // 2].receive_time
     late, early = await listed(root, start_time=middle), await listed(root, end_time=middle)
     assert [*late.events, *early.events] == whole
-    monkeypatch.setattr(fleet_events, "FEW_NODES", 0)
+    monkeypatch.setattr(fleet_events, "READ_AHEAD_THRESHOLD", 0)
     assert list((await listed(root, page_size=7)).events) == whole
     with monkeypatch.context() as other_replica:
-        other_replica.setattr(fleet_events, "MAX_KEPT", 0)
-        other_replica.setattr(fleet_events, "PAGE_S", 600)
+        other_replica.setattr(fleet_events, "MAX_CACHED_SEARCHES", 0)
+        other_replica.setattr(fleet_events, "PAGE_TIMEOUT_S", 600)
         assert list((await listed(root, page_size=7)).events) == whole
-    monkeypatch.setattr(fleet_events, "PAGE_S", -1)
+    monkeypatch.setattr(fleet_events, "PAGE_TIMEOUT_S", -1)
     assert (await listed(root, start_time=middle)).events == late.events
 
 
@@ -291,8 +291,8 @@ async def test_a_list_says_until_when_it_is_incomplete_and_invents_nothing(
     whole = list((await listed(root, "DRIFT")).events)
     if cause == "limit":
         monkeypatch.setattr(past, "MAX_COMMITS_READ", 30)
-        monkeypatch.setattr(fleet_events, "MAX_KEPT", 0)
-        monkeypatch.setattr(fleet_events, "PAGE_S", 600)
+        monkeypatch.setattr(fleet_events, "MAX_CACHED_SEARCHES", 0)
+        monkeypatch.setattr(fleet_events, "PAGE_TIMEOUT_S", 600)
     else:
         old = SupersededEventFinder(
             lambda _: True, lambda _s, _e, aspect, _ms: aspect == ACTUAL_STATE

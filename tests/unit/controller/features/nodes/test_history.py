@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.features.nodes.reads import whole_node
+from controller.features.nodes.reads import build_full_node
 from controller.fleet.twin.freshness import Freshness
 from controller.rpc import past as node_past
 from federation.errors import NotFound
@@ -246,7 +246,7 @@ async def test_the_past_is_what_was_present_then(root: Controller, seed: int) ->
         for subject, wanted in nodes.items():
             facts = await node_past.nodes_at(replica, [subject], now_ms)
             freshness = Freshness(replica.state, "global", now_ms)
-            found = whole_node(facts, subject, freshness)
+            found = build_full_node(facts, subject, freshness)
             assert found == wanted, (now_ms, subject)
 
 
@@ -275,7 +275,7 @@ async def test_a_list_of_the_past_is_what_was_listed_then(root: Controller, seed
         freshness = Freshness(replica.state, "global", now_ms, past=facts)
         for subject in subjects:
             with contextlib.suppress(NotFound):
-                assert whole_node(facts, subject, freshness) == wanted.pop(subject)
+                assert build_full_node(facts, subject, freshness) == wanted.pop(subject)
         assert not wanted
 
 
@@ -333,7 +333,7 @@ def _all_nodes(state: Any, now_ms: int) -> dict[str, node_pb2.Node]:
     for subject in list(state.domains_of_subject):
         if subject.startswith("nodes/"):
             with contextlib.suppress(NotFound):
-                found[subject] = whole_node(state, subject, Freshness(state, "global", now_ms))
+                found[subject] = build_full_node(state, subject, Freshness(state, "global", now_ms))
     return found
 
 
