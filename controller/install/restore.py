@@ -22,18 +22,18 @@ from controller.features.backup.command_line import (
     exit_on_error,
     file_argument,
     key_option,
-    progress_of,
     read_key_file,
+    show_progress,
 )
 from controller.features.backup.making import MAX_FILE_BYTES
 from controller.features.backup.restoring import (
-    Restored,
-    RestoreRefused,
-    check,
-    how_to_remove,
+    RestoreRejected,
+    RestoreResult,
+    format_backup_summary,
+    log_removal_instructions,
     restore,
     restore_moves,
-    summary,
+    verify_backup,
 )
 from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.install.host import (
@@ -76,9 +76,9 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
     """
     with exit_on_error(), file.open("rb") as backup_file:
         reader = BackupReader(backup_file, read_key_file(key_file))
-        click.echo(summary(reader.manifest))
-        with progress_of("verifying", file) as progress:
-            configuration = check(reader, progress)
+        click.echo(format_backup_summary(reader.manifest))
+        with show_progress("verifying", file) as progress:
+            configuration = verify_backup(reader, progress)
         if not path.exists():
             _restore_config(path, configuration)
         config, service = load_config(path), find_service(path)
@@ -88,7 +88,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
                 find_etcd(config.log.etcd_binary)
         _prepare_directories(config, service)
         is_root = service.is_other_user
-        with service.as_user(), progress_of("restoring", file) as progress:
+        with service.as_user(), show_progress("restoring", file) as progress:
             config = restore_moves(reader, config)
             referenced_files = list(list_referenced_files(config))
             writable_files = [
@@ -111,7 +111,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
                     [target] if not target.is_optional or target.setting in omitted_settings else []
                 )
             elif not write_to_config_dir(target, data, path.absolute().parent, service.user_id):
-                raise RestoreRefused(
+                raise RestoreRejected(
                     f"{target.setting} refers to {target.path}, which is unsafe to restore as root; make "
                     "its directory writable by the service user or choose a path in the "
                     "configuration directory, then rerun this command"
@@ -139,7 +139,7 @@ def _restore_config(path: Path, configuration: bytes | None) -> None:
 
 
 def _prepare_directories(config: ControllerConfig, service: Service) -> None:
-    """Creates the data directory as systemd would. Raises `RestoreRefused` if the service cannot write its data."""
+    """Creates the data directory as systemd would. Raises `RestoreRejected` if the service cannot write its data."""
     if not service.is_other_user:
         return
     data_dir = config.controller.data_dir
@@ -151,18 +151,18 @@ def _prepare_directories(config: ControllerConfig, service: Service) -> None:
     with service.as_user():
         for directory in (data_dir, config.archive_directory, config.blob_directory):
             if problem := explain_unwritable(directory):
-                raise RestoreRefused(
+                raise RestoreRejected(
                     f"cannot use data directory {directory}: {problem}; create it with that user as "
                     "the owner and rerun this command"
                 )
 
 
-def _print_restored(restored: Restored, config: ControllerConfig) -> None:
+def _print_restored(restored: RestoreResult, config: ControllerConfig) -> None:
     if restored.later_commits:
         click.echo(
             f"the event log already exists and has {restored.later_commits} commits newer than the "
             "backup, so only missing files were restored. To roll back to the backup, "
-            f"{how_to_remove(config)}, and restore again"
+            f"{log_removal_instructions(config)}, and restore again"
         )
     else:
         click.echo(

@@ -8,7 +8,7 @@ import click
 
 from controller.config.file import load_config
 from controller.config.service import find_service
-from controller.features.enrollment.issued_users import leave_for_audit
+from controller.features.enrollment.issued_users import queue_for_audit
 from controller.install.host import report_errors
 from controller.pki.credentials import read_credentials
 from controller.pki.issuing import configured_ca
@@ -67,7 +67,7 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         # The service user can write the key store, so root must not load a PKCS#11 module specified there.
         with find_service(config).as_user():
             leaf = ca.issue(key.public_key(), Kind.USER, name, now)
-            leave_for_audit(settings.controller.data_dir, leaf)
+            queue_for_audit(settings.controller.data_dir, leaf)
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_roots(out, current_credentials.roots)
         write_identity(out, to_pem(key), (leaf, *ca.intermediates))

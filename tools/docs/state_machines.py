@@ -108,7 +108,7 @@ def machines() -> list[Machine]:
             "Rotation of an authority",
             "controller/features/rotation/phases.py",
             "The replacement of a domain's certificate authority, or of the root of certificates.",
-            rotation.Phase.PREPARING,
+            rotation.RotationPhase.PREPARING,
             rotation.TRANSITIONS,
         ),
         Machine(

@@ -8,5 +8,5 @@ from souverix.v1 import audit_pb2
 
 
 def install(host: Host) -> None:
-    """Serves the audit log."""
+    """Registers the audit service."""
     host.serve(audit_pb2, AuditService(host.replica))

@@ -1,4 +1,4 @@
-"""Decides which entries a list or a watch of the audit log asks for."""
+"""Filters audit entries for list and watch requests."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from federation.events.aspects import COMMAND, DECLARED
 from federation.state.state import FederationState
 from souverix.v1 import audit_pb2
 
-#: Where a name without entries is looked up.
-_COLLECTIONS: Final = {each.options.write.collection for each in DECLARED} | {
+#: Collections that are searched to determine whether a resource name exists.
+_COLLECTIONS: Final = {method.options.write.collection for method in DECLARED} | {
     "commands",
     "controllers",
     "enrollments",
@@ -23,37 +23,44 @@ _COLLECTIONS: Final = {each.options.write.collection for each in DECLARED} | {
 }
 
 
-class Query:
-    """The filters of one request. `sees` accepts the domains that its caller may read. Raises `InvalidField`."""
+class AuditQuery:
+    """The filters of an audit request.
+
+    `sees` returns whether the caller may read a domain. The constructor raises `InvalidField` if the time range is
+    empty.
+    """
 
     def __init__(
         self,
         state: FederationState,
         request: audit_pb2.ListAuditEntriesRequest | audit_pb2.WatchAuditEntriesRequest,
-        sees: Callable[[str], bool],
+        can_read_domain: Callable[[str], bool],
     ) -> None:
         self._state = state
         self._request = request
         end_ms = optional_ms(request, "end_time")
-        #: The period, in milliseconds since the epoch. The end is not in it.
+        #: The half-open time range [start_ms, end_ms), in milliseconds since the epoch.
         self.start_ms = optional_ms(request, "start_time") or 0
         self.end_ms = math.inf if end_ms is None else end_ms
         if self.end_ms <= self.start_ms:
-            raise InvalidField("end_time", "is not after start_time, so no entry can match")
-        self._asked = asked = canonical_name(request.resource)
-        self._id = asked.rpartition("/")[2]
-        #: The resources that have the name, or had it.
+            raise InvalidField("end_time", "must be after start_time")
+        self._asked = requested_name = canonical_name(request.resource)
+        self._id = requested_name.rpartition("/")[2]
+        #: The existing and deleted resources that match the requested name.
         self._known = {
             audit_resource_name(domain, subject)
             for subject in (f"{collection}/{self._id}" for collection in _COLLECTIONS)
-            for domain in filter(sees, state.domains_of_subject.get(subject, ()))
-            if matches_resource_name(f"domains/{domain}/{subject}", asked)
+            for domain in filter(can_read_domain, state.domains_of_subject.get(subject, ()))
+            if matches_resource_name(f"domains/{domain}/{subject}", requested_name)
         }
-        #: False while the name is neither that of a resource nor that in any entry so far.
-        self.is_name_known = bool(self._known) or not asked
+        #: Whether the requested name has matched a resource or an entry so far. Always true without a resource filter.
+        self.is_name_known = bool(self._known) or not requested_name
 
     def selects(self, entry: audit_pb2.AuditEntry) -> bool:
-        """Tells whether an entry matches, apart from its time. Of a batch, it keeps only the resource's changes."""
+        """Returns whether an entry matches all filters except the time range.
+
+        A matching batch entry is trimmed in place to the changes that concern the requested resource.
+        """
         request, record = self._request, entry.record
         if self._asked and not self._is_about(entry):
             return False
@@ -67,15 +74,15 @@ class Query:
         )
 
     def selects_in_time(self, entry: audit_pb2.AuditEntry) -> bool:
-        """Like `selects`, and the entry must be of the period."""
+        """Returns whether an entry matches all filters, including the time range."""
         return self.start_ms <= entry.time.ToMilliseconds() < self.end_ms and self.selects(entry)
 
     def check_name(self) -> None:
-        """Raises `NotFound` unless `is_name_known`."""
+        """Raises `NotFound` if the requested name has matched neither a resource nor an entry."""
         if not self.is_name_known:
             raise NotFound(
-                f"no resource that you may read here is called {self._asked[:200]!r}, and no entry was found for this "
-                "name; write it as `get` shows it, in the form ID, DOMAIN/ID or KIND/DOMAIN/ID",
+                f"no resource or audit entry visible to you matches {self._asked[:200]!r}; specify "
+                "the name as ID, DOMAIN/ID or KIND/DOMAIN/ID",
                 field="resource",
             )
 
@@ -93,8 +100,8 @@ class Query:
                 if self._state.authority.is_within(domain, entry.domain)
                 and (command := COMMAND.read(self._state, domain, record.resource))
             )
-        own = [each for each in record.changes if self._is_asked(each.resource)]
-        if own:
+        matching_changes = [change for change in record.changes if self._is_asked(change.resource)]
+        if matching_changes:
             record.ClearField("changes")
-            record.changes.extend(own)
-        return bool(own)
+            record.changes.extend(matching_changes)
+        return bool(matching_changes)

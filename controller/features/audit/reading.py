@@ -1,10 +1,8 @@
-"""Reads audit entries in order: recent ones from memory, older ones from the log.
+"""Reads audit entries, from memory if they are recent and from the event log otherwise.
 
-Lists are sorted by the time at which entries were made, newest first, not by when or where they arrived. So
-entries that a disconnected controller delivers later, or that a restored one gets back from its peers,
-appear at their original time. Entries of equal time are sorted by stream, then by sequence number. The
-order depends on the log alone, so pages neither repeat nor lose entries. Watches deliver entries in the
-order of arrival.
+Lists are sorted by creation time, newest first. Entries that arrive late, after a partition or a restore, therefore
+appear at their original time. Ties are broken by stream and then by sequence number. Because the order depends only on
+the log, pagination neither repeats nor skips entries. Watches deliver entries in arrival order instead.
 """
 
 from __future__ import annotations
@@ -27,10 +25,10 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 
 
-class Cursor(NamedTuple):
-    """The position of one audit event in the order."""
+class AuditCursor(NamedTuple):
+    """An audit event's position in the list order."""
 
-    #: The time at which the event counts as made (`StreamIndex.made_at`).
+    #: The event's effective creation time as an HLC timestamp, according to the stream index.
     stamp: int
     stream: StreamId
     sequence: int
@@ -49,24 +47,26 @@ class Cursor(NamedTuple):
         )
 
 
-def cursor_at(wall_ms: int) -> Cursor:
-    """Returns the position after which come the entries that were made before a time."""
-    return Cursor(ms_to_hlc(wall_ms) - 1, StreamId("", Origin("", 0), Lane.AUDIT), 0)
+def cursor_at(wall_ms: int) -> AuditCursor:
+    """Returns a cursor that starts a list at the newest entry created before `wall_ms`."""
+    return AuditCursor(ms_to_hlc(wall_ms) - 1, StreamId("", Origin("", 0), Lane.AUDIT), 0)
 
 
-def parse_cursor(text: str) -> Cursor:
-    """Decodes a cursor from a page token. Raises `InvalidWrite`."""
+def parse_cursor(text: str) -> AuditCursor:
+    """Decodes a cursor from a page token. Raises `InvalidWrite` if it is malformed."""
     parts = text.split("/")
     try:
         stamp, sequence, incarnation = (int(part) for part in parts[:3])
         controller, domain = parts[3:]
     except ValueError as error:
         raise invalid_token_error() from error
-    return Cursor(stamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence)
+    return AuditCursor(
+        stamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence
+    )
 
 
-def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_pb2.AuditEntry:
-    """Returns the message for an audit event, with its verb and the canonical name of its resource."""
+def to_audit_entry(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_pb2.AuditEntry:
+    """Converts an audit event to an `AuditEntry`, filling in the verb and the canonical resource name."""
     entry = audit_pb2.AuditEntry(
         domain=stream.domain,
         controller=stream.origin.controller,
@@ -77,18 +77,18 @@ def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_p
     )
     record = entry.record
     record.verb = record.verb or action_verb(record.action)
-    # A refusal names a domain by its id.
+    # Entries for rejected requests refer to a domain by its bare ID.
     is_domain = record.resource == stream.domain
     record.resource = f"domains/{stream.domain}" if is_domain else canonical_name(record.resource)
     return entry
 
 
-#: None stands for an event that this version cannot read.
-Entry = audit_pb2.AuditEntry | None
+#: An audit entry, or None for an event that this version cannot decode.
+OptionalEntry = audit_pb2.AuditEntry | None
 
 
-class AuditReading:
-    """Reads the audit streams of the domains that `covers` accepts. Raises `LogError`."""
+class AuditReader:
+    """Reads the audit streams of the domains selected by `covers`. Methods raise `LogError` if a log read fails."""
 
     def __init__(self, replica: Replica, covers: Callable[[str], bool]) -> None:
         self.commits_read = 0
@@ -103,9 +103,12 @@ class AuditReading:
         self._commit: event_pb2.Commit | None = None
 
     async def newest_first(
-        self, after: Cursor | None
-    ) -> AsyncGenerator[tuple[Cursor, Entry], None]:
-        """Yields the entries in effect after a cursor, newest first. Reads only the runs that may hold the next one."""
+        self, after: AuditCursor | None
+    ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
+        """Yields the applied entries that follow the cursor `after`, newest first.
+
+        Streams are merged lazily: an event run is loaded only when it could contain the next entry.
+        """
         runs: list[tuple[int, StreamId, int]] = []
         for stream, stream_state in self._streams.items():
             run = stream_state.index.run_of(stream_state.applied)
@@ -114,7 +117,7 @@ class AuditReading:
             if stream_state.applied:
                 runs.append((-stream_state.index.made_by(run), stream, run))
         heapq.heapify(runs)
-        entries: list[tuple[tuple[int, StreamId, int], Cursor, Entry]] = []
+        entries: list[tuple[tuple[int, StreamId, int], AuditCursor, OptionalEntry]] = []
         while runs or entries:
             if not runs or (entries and entries[0][0][0] < runs[0][0]):
                 _, cursor, entry = heapq.heappop(entries)
@@ -122,14 +125,14 @@ class AuditReading:
                 continue
             _, stream, run = heapq.heappop(runs)
             if run:
-                earlier = self._streams[stream].index.made_by(run - 1)
-                heapq.heappush(runs, (-earlier, stream, run - 1))
+                previous_run_time = self._streams[stream].index.made_by(run - 1)
+                heapq.heappush(runs, (-previous_run_time, stream, run - 1))
             async for cursor, entry in self._run(stream, run):
                 if after is None or cursor.rank > after.rank:
                     heapq.heappush(entries, (cursor.rank, cursor, entry))
 
-    async def since(self, offset: int) -> AsyncGenerator[tuple[int, Entry], None]:
-        """Yields the entries in effect that were received since a commit, in log order, each with its offset."""
+    async def since(self, offset: int) -> AsyncGenerator[tuple[int, OptionalEntry], None]:
+        """Yields (commit offset, entry) for each applied entry received at or after `offset`, in log order."""
         for commit_offset, stream, sequence in heapq.merge(
             *(
                 _received_since(stream, stream_state, offset)
@@ -139,22 +142,24 @@ class AuditReading:
             _, entry = await self._entry(stream, sequence)
             yield commit_offset, entry
 
-    async def _run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[Cursor, Entry], None]:
-        """Yields the entries in effect of one run of events."""
+    async def _run(
+        self, stream: StreamId, run: int
+    ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
+        """Yields the applied entries in one event run."""
         stream_state = self._streams[stream]
         first = stream_state.index.last_of(run - 1) + 1 if run else 1
         for sequence in range(
             first, min(stream_state.index.last_of(run), stream_state.applied) + 1
         ):
             stamp, entry = await self._entry(stream, sequence)
-            yield Cursor(stream_state.index.made_at(run, stamp), stream, sequence), entry
+            yield AuditCursor(stream_state.index.made_at(run, stamp), stream, sequence), entry
 
-    async def _entry(self, stream: StreamId, sequence: int) -> tuple[int, Entry]:
-        """Returns the timestamp and the entry of an event."""
+    async def _entry(self, stream: StreamId, sequence: int) -> tuple[int, OptionalEntry]:
+        """Loads an event and returns its HLC timestamp and audit entry."""
         raw = self._cached(stream, sequence) or await self._from_log(stream, sequence)
         event = event_pb2.Event.FromString(raw)
-        readable = event.WhichOneof("body") == "audit"
-        return event.stamp, entry_of(stream, sequence, event) if readable else None
+        is_audit_event = event.WhichOneof("body") == "audit"
+        return event.stamp, to_audit_entry(stream, sequence, event) if is_audit_event else None
 
     def _cached(self, stream: StreamId, sequence: int) -> bytes | None:
         while (stream, sequence) not in self._raw_events:
@@ -179,9 +184,10 @@ class AuditReading:
 def _received_since(
     stream: StreamId, stream_state: StreamState, offset: int
 ) -> Iterator[tuple[int, StreamId, int]]:
-    """Yields the log positions of a stream's events in effect, starting at a commit."""
-    numbers = range(1, stream_state.applied + 1)
-    first = bisect_left(numbers, offset, key=stream_state.index.offset_holding)
+    """Yields (commit offset, stream, sequence) for a stream's applied events received at or after `offset`."""
+    sequences = range(1, stream_state.applied + 1)
+    first = bisect_left(sequences, offset, key=stream_state.index.offset_holding)
     return (
-        (stream_state.index.offset_holding(number), stream, number) for number in numbers[first:]
+        (stream_state.index.offset_holding(sequence), stream, sequence)
+        for sequence in sequences[first:]
     )

@@ -1,9 +1,7 @@
-"""Verifies a log: its hash chain, the hash chain of each stream, and every signature (seal).
+"""Verifies an event log: the commit hash chain, each event stream's hash chain, and every seal (signature).
 
-It trusts only the keys.
-
-It keeps one small record per stream, and the timestamps of the audit entries of restored controllers. Verification
-continues after a fault, and reports the first fault of each stream.
+Only the signing keys are trusted. Memory use is limited to a small record per stream, plus the audit timestamps of
+restored controllers. Verification continues after an error, and reports the first error in each stream.
 """
 
 from __future__ import annotations
@@ -27,8 +25,8 @@ from souverix.v1 import audit_pb2
 
 
 @dataclass(slots=True)
-class _Check:
-    """Progress of the verification of one stream, and the expected end result."""
+class _StreamCheck:
+    """The verification progress and expected final state of one event stream."""
 
     received: int
     final_hash: bytes
@@ -39,13 +37,13 @@ class _Check:
     seals: int = 0
     error: str = ""
 
-    def record_fault(self, fault: str) -> None:
-        """Records a fault. Only the first one is kept."""
-        self.error = self.error or fault
+    def record_fault(self, error: str) -> None:
+        """Records an error unless the stream already has one."""
+        self.error = self.error or error
 
 
-class Verification:
-    """One pass over the log, from its beginning to where it ended when the verification started."""
+class LogVerification:
+    """A verification pass over all commits that were in the log when the pass started."""
 
     def __init__(
         self,
@@ -57,7 +55,7 @@ class Verification:
     ) -> None:
         self.end = state.next_offset
         self.next_offset = 0
-        #: Hash of the commits read so far. None: it cannot be computed, because the last one lacks old events.
+        #: The running hash of the commits read so far, or None if the last commit has been pruned.
         self.log_hash: bytes | None = EMPTY_HASH
         self.log_fault = ""
         self._state = state
@@ -66,44 +64,51 @@ class Verification:
         self._is_wanted = is_wanted
         self._gap_finder = gap_finder
         self._checks = {
-            stream: _Check(stream_state.received, stream_state.chain_hash, chain_start(stream))
+            stream: _StreamCheck(
+                stream_state.received, stream_state.chain_hash, chain_start(stream)
+            )
             for stream, stream_state in state.streams.items()
             if is_wanted(stream)
         }
 
     def joins(self, hash_before: bytes | None) -> None:
-        """Compares the hash stored before the next commit, if it is known, with that of the commits read so far."""
+        """Compares the running hash with the hash stored before the next commit, if both are known."""
         if self.log_hash is None or hash_before is None:
             self.log_hash = hash_before
         elif hash_before != self.log_hash:
             self.record_fault(
-                f"the hash kept before offset {self.next_offset} is not that of the commits before it: one was changed"
+                f"the hash stored before offset {self.next_offset} does not match the preceding "
+                "commits; a commit was modified"
             )
             self.log_hash = hash_before
 
-    def record_fault(self, fault: str) -> None:
-        """Records a fault of the log itself. Only the first one is kept."""
-        self.log_fault = self.log_fault or fault
+    def record_fault(self, error: str) -> None:
+        """Records an error in the log itself. Only the first error is retained."""
+        self.log_fault = self.log_fault or error
 
     def take(self, offset: int, data: bytes) -> Iterator[None]:
-        """Checks the next commit. Yields after each run of events, so that the caller can let other tasks run."""
+        """Verifies the next commit. Yields after each event run so that the caller can let other tasks run."""
         if self.log_hash is not None:
             self.log_hash = hash_after(self.log_hash, data)
         self.next_offset = offset + 1
         try:
             commit = event_pb2.Commit.FromString(data)
         except DecodeError:
-            self.record_fault(f"commit {offset} is not readable")
+            self.record_fault(f"commit {offset} cannot be decoded")
             return
         if not commit.commit_id:
             self.log_hash = None
         if commit.offset != offset:
-            self.record_fault(f"commit {offset} says that it is commit {commit.offset}")
+            self.record_fault(
+                f"the commit at offset {offset} claims to be at offset {commit.offset}"
+            )
         for run in self._state.validity.truncations.filter_commit(commit).runs:
             try:
                 stream = stream_from_message(run.stream)
             except InvalidWrite as error:
-                self.record_fault(f"commit {offset} holds a run of no stream: {error}")
+                self.record_fault(
+                    f"commit {offset} contains events with an invalid stream ID: {error}"
+                )
                 continue
             self._gap_finder.add(stream, run)
             check = self._checks.get(stream)
@@ -111,15 +116,16 @@ class Verification:
                 self._check_run(stream, check, run, offset)
             elif self._is_wanted(stream):
                 self.record_fault(
-                    f"commit {offset} holds a run of {_format_stream(stream)}, which was never taken in"
+                    f"commit {offset} contains events from an unknown stream: {_format_stream(stream)}"
                 )
             yield
 
     def verdicts(self) -> list[audit_pb2.StreamVerdict]:
-        """Returns the verdicts on all streams, in order."""
+        """Returns the verdict for each stream, sorted by stream ID."""
         gaps = self._gap_finder.gaps()
         for stream in filter(self._is_wanted, gaps):
-            self._checks.setdefault(stream, _Check(0, b"", b""))  # All of its entries may be lost.
+            # The stream may have lost all its entries.
+            self._checks.setdefault(stream, _StreamCheck(0, b"", b""))
         results = []
         for stream, check in sorted(self._checks.items()):
             if check.sequence < check.received:
@@ -128,7 +134,7 @@ class Verification:
                 )
             elif check.chain_hash != check.final_hash:
                 check.record_fault(
-                    "the log holds another history than the one this controller took in"
+                    "the stored events differ from the events that this controller received"
                 )
             results.append(
                 audit_pb2.StreamVerdict(
@@ -143,39 +149,43 @@ class Verification:
             )
         return results
 
-    def _check_run(self, stream: StreamId, check: _Check, run: event_pb2.Run, offset: int) -> None:
-        last = run.first_sequence + len(run.events) - 1
-        where = f"events {run.first_sequence} to {last} (commit {offset})"
+    def _check_run(
+        self, stream: StreamId, check: _StreamCheck, run: event_pb2.Run, offset: int
+    ) -> None:
+        last_sequence = run.first_sequence + len(run.events) - 1
+        location = f"events {run.first_sequence} to {last_sequence} (commit {offset})"
         if run.first_sequence != check.sequence + 1:
-            check.record_fault(f"{where} follow event {check.sequence}: the numbers are not dense")
-        if run.seal.sequence != last:
-            check.record_fault(f"{where}: the seal is of event {run.seal.sequence}")
+            check.record_fault(
+                f"{location} follow event {check.sequence}: sequence numbers are not contiguous"
+            )
+        if run.seal.sequence != last_sequence:
+            check.record_fault(f"{location}: the signature is for event {run.seal.sequence}")
         if not matches_seal(check.chain_hash, run):
             check.record_fault(
-                f"{where}: the chain hash is not the sealed one; an event was changed"
+                f"{location}: the chain hash does not match the signed hash; an event was modified"
             )
-        fault = self._seal_fault(stream, run.seal)
-        if fault:
-            check.record_fault(f"{where}: {fault}")
+        seal_error = self._seal_fault(stream, run.seal)
+        if seal_error:
+            check.record_fault(f"{location}: {seal_error}")
         # Continue from the signed hash, so that one changed event does not make all later runs fail.
         check.chain_hash = run.seal.chain_hash
-        check.sequence = last
-        removed = sum(event == REMOVED for event in run.events)
-        check.events += len(run.events) - removed
-        check.removed_events += removed
+        check.sequence = last_sequence
+        removed_count = sum(event == REMOVED for event in run.events)
+        check.events += len(run.events) - removed_count
+        check.removed_events += removed_count
         check.seals += 1
 
     def _seal_fault(self, stream: StreamId, seal: event_pb2.Seal) -> str:
         controller = stream.origin.controller
         key = self._state.keys.public_key(controller, seal.key_id)
         if controller == self._state.controller and seal.key_id == self._signer.key_id:
-            # A controller knows its own key before its parent's grant of the key arrives.
+            # The controller's own key can be used before the parent's key grant has arrived.
             key = self._signer.public_key
         if key is None:
-            return f"key {seal.key_id} of {controller}, which sealed them, is not known here"
+            return f"signed with unknown key {seal.key_id} of {controller}"
         message = seal_message(stream, seal.sequence, seal.chain_hash)
         if not self._verifier.verify(key, message, seal.signature):
-            return f"the seal is not good under key {seal.key_id} of {controller}"
+            return f"invalid signature for key {seal.key_id} of {controller}"
         return ""
 
 

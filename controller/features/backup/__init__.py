@@ -1,11 +1,11 @@
-"""Makes, tests and restores backups. `souverix.formats.backup` has the file format."""
+"""Creates, tests and restores backups. The file format is defined in `souverix.formats.backup`."""
 
 from __future__ import annotations
 
 from functools import partial
 
 from controller.features.backup.api import BackupMethods
-from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.making import BackupBuilder, BackupSources
 from controller.features.backup.schedule import BackupSchedule
 from controller.fleet.attention.signals import BackupSignal
 from controller.rpc.host import Host
@@ -13,9 +13,9 @@ from souverix.v1 import backup_pb2
 
 
 def install(host: Host) -> None:
-    """Serves backups, and makes them on the configured schedule."""
+    """Registers the backup service, and starts scheduled backups if they are configured."""
     sources = BackupSources(host.replica, host.blobs, host.payloads.store, host.config_file)
-    new_backup = partial(BackupMaker, sources)
+    new_backup = partial(BackupBuilder, sources)
     host.serve(backup_pb2, BackupMethods(host.replica, new_backup))
     if host.config.backup.directory:
         schedule = BackupSchedule(host.replica, new_backup)

@@ -1,4 +1,4 @@
-"""The changes that should not wait for the next scheduled backup: membership, revocations and keys."""
+"""Tracks changes that trigger an extra backup: membership changes, revocations and new keys."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from federation.events import aspects
 from federation.events.identifiers import Aspect, Key, StreamId
 from federation.state.applied import AppliedCommit
 
-#: The facts that decide whom a controller trusts, each with the collection of its subjects.
+#: The aspects that determine whom a controller trusts, mapped to the collections that contain them.
 MEMBERSHIP_ASPECTS: Final[dict[Aspect, str]] = {
     aspects.KEY_GRANT: "controllers",
     aspects.KEY_SUCCESSION: "controllers",
@@ -26,18 +26,18 @@ MEMBERSHIP_ASPECTS: Final[dict[Aspect, str]] = {
 
 
 class UnsavedChanges:
-    """Tracks whether a replica has such changes that its newest backup lacks."""
+    """Tracks whether a replica has membership or key changes that are not in its latest backup."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._domain = replica.config.controller.domain
-        #: When the oldest unsaved change was made, in monotonic seconds. None: there is none.
+        #: Time of the oldest unsaved change in monotonic seconds, or None if all changes are backed up.
         self._since_s: float | None = None
         self._changed = asyncio.Event()
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Notices new changes until the block ends."""
+        """Records new changes for the duration of the `with` block."""
         with (
             self._replica.changes.listen(self._on_commit),
             self._replica.keys.listen(self._on_new_keys),
@@ -45,7 +45,7 @@ class UnsavedChanges:
             yield
 
     async def load(self, backup_s: float) -> None:
-        """Finds the changes from before a restart that are newer than `backup_s`, in seconds since the epoch."""
+        """Scans for changes made since `backup_s` (seconds since the epoch), so that a restart does not forget them."""
         for changed_ms in self._change_times_ms():
             if changed_ms >= backup_s * 1000:
                 age_s = max(0.0, time.time() - changed_ms / 1000)
@@ -53,7 +53,7 @@ class UnsavedChanges:
             await asyncio.sleep(0)
 
     async def oldest(self) -> float:
-        """Waits for an unsaved change, and returns the time of the oldest one, in monotonic seconds."""
+        """Waits until there are unsaved changes, and returns the time of the oldest, in monotonic seconds."""
         while self._since_s is None:
             self._changed.clear()
             await self._changed.wait()
@@ -61,7 +61,9 @@ class UnsavedChanges:
 
     @contextmanager
     def saving(self) -> Iterator[None]:
-        """Wraps a backup. Changes during the block stay unsaved, and so do earlier ones if the block raises."""
+        """Marks existing changes as saved if the enclosed backup succeeds. Changes made during the backup stay
+        unsaved.
+        """
         since_s, self._since_s = self._since_s, None
         try:
             yield

@@ -1,4 +1,4 @@
-"""`souverix-controller restore-drill`, and what it shares with `restore`."""
+"""The `souverix-controller restore-drill` command, and helpers shared with `restore`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ import click
 
 from controller.config.sections import ConfigError
 from controller.eventlog.errors import LogError
-from controller.features.backup.drill import rehearse
+from controller.features.backup.drill import run_test_restore
 from controller.features.backup.restoring import (
-    RestoreRefused,
-    summary,
+    RestoreRejected,
+    format_backup_summary,
 )
 from controller.replica.blobs import BlobStoreError
 from souverix.formats.backup.keys import read_key
@@ -27,9 +27,9 @@ from souverix.payloads.errors import PayloadError
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey
 
-#: What can go wrong with a backup, its key, the configuration, or the disks. Each message says what to do.
-_ERRORS = (
-    InvalidBackup, RestoreRefused, ConfigError, LogError, TrustError, BlobStoreError, PayloadError, OSError,
+#: Errors that an operator can fix, which are printed without a traceback.
+_OPERATOR_ERRORS = (
+    InvalidBackup, RestoreRejected, ConfigError, LogError, TrustError, BlobStoreError, PayloadError, OSError,
 )  # fmt: skip
 
 file_argument = click.argument("file", type=click.Path(path_type=Path))
@@ -37,7 +37,7 @@ key_option = click.option(
     "--key-file",
     "key_file",
     type=click.File("rb"),
-    help="File with the private key, if the backup is encrypted; - is stdin.",
+    help="Private key file for an encrypted backup. Use - to read from stdin.",
 )
 
 
@@ -49,41 +49,43 @@ key_option = click.option(
     "directory",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     default=".",
-    help="Where to restore it for a moment. It needs room for the whole backup.  [default: here]",
+    help="Directory for the temporary restore. Must have enough free space for the entire backup.  "
+    "[default: current directory]",
 )
 def drill_command(file: Path, key_file: BinaryIO | None, directory: Path) -> None:
-    """Restore a backup on trial, read the restored log to its end, and delete everything again.
+    """Test a backup by restoring it to a temporary directory and verifying the restored log.
 
-    It changes nothing else, and can run beside a controller. Scheduled backups are tested like this automatically.
+    The restored files are deleted afterwards, and the command is safe to run while a controller is running. Scheduled
+    backups are tested this way automatically.
 
     \b
     souverix-controller restore-drill global.tar --in /var/tmp
     """
     os.nice(10)
-    with exit_on_error(), file.open("rb") as opened:
-        reader = BackupReader(opened, read_key_file(key_file))
-        with progress_of("restoring on trial", file) as progress:
-            asyncio.run(rehearse(reader, directory, progress))
-        click.echo(f"{file} can be restored: {summary(reader.manifest)}")
+    with exit_on_error(), file.open("rb") as backup_file:
+        reader = BackupReader(backup_file, read_key_file(key_file))
+        with show_progress("running test restore", file) as progress:
+            asyncio.run(run_test_restore(reader, directory, progress))
+        click.echo(f"{file} can be restored: {format_backup_summary(reader.manifest)}")
 
 
 def read_key_file(file: BinaryIO | None) -> EncryptionKey | None:
-    """Returns the key of --key-file, if that is given. Raises `TrustError`."""
+    """Reads the key from --key-file, if given. Raises `TrustError` if the key is invalid."""
     return read_key(file.read(MAX_KEY_BYTES + 1)) if file is not None else None
 
 
 @contextmanager
 def exit_on_error() -> Iterator[None]:
-    """Ends the program with a line about an error that an operator can correct."""
+    """Prints a one-line message and exits with status 1 if the block raises an error that an operator can fix."""
     try:
         yield
-    except _ERRORS as error:
+    except _OPERATOR_ERRORS as error:
         click.echo(f"souverix-controller: {error}", err=True)
         sys.exit(1)
 
 
 @contextmanager
-def progress_of(label: str, file: Path) -> Iterator[Callable[[int], None]]:
-    """Shows how much of a file was read. Without a terminal, only the label is printed."""
+def show_progress(label: str, file: Path) -> Iterator[Callable[[int], None]]:
+    """Shows a progress bar for reading `file`. Prints only the label if stderr is not a terminal."""
     with click.progressbar(length=file.stat().st_size, label=label, file=sys.stderr) as bar:
         yield bar.update

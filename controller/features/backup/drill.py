@@ -1,6 +1,6 @@
-"""Restores a backup on trial, beside a running controller: with SQLite, into a directory that is deleted afterwards.
+"""Tests a backup by restoring it to SQLite in a temporary directory, without affecting a running controller.
 
-It uses the same code as a real restore, and reads the restored log from its first commit to its last.
+The test uses the same code as a real restore, and then reads every commit in the restored log.
 """
 
 from __future__ import annotations
@@ -14,17 +14,20 @@ from controller.config.named_files import list_referenced_files
 from controller.config.sections import ControllerConfig, LogSection
 from controller.eventlog.archive.segment import SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt
-from controller.features.backup.restoring import Progress, check, restore, restore_moves
+from controller.features.backup.restoring import Progress, restore, restore_moves, verify_backup
 from controller.replica.configured_log import open_log
 from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 
 
-async def rehearse(reader: BackupReader, directory: Path, progress: Progress) -> None:
-    """Restores a backup below a directory, which needs room for it. Raises what `restore` raises, `InvalidBackup`."""
-    configuration = check(reader, progress)
+async def run_test_restore(reader: BackupReader, directory: Path, progress: Progress) -> None:
+    """Restores a backup to a temporary subdirectory of `directory`, and verifies the restored log.
+
+    Raises `BackupRefused` if the backup is invalid, and propagates errors from `restore`.
+    """
+    configuration = verify_backup(reader, progress)
     if configuration is None:
-        raise InvalidBackup("the backup has no configuration")
+        raise InvalidBackup("the backup does not contain a configuration file")
     with tempfile.TemporaryDirectory(dir=directory, prefix="drill-") as scratch:
         scratch_dir = Path(scratch)
         file = scratch_dir / "controller.toml"
@@ -36,22 +39,24 @@ async def rehearse(reader: BackupReader, directory: Path, progress: Progress) ->
             log=LogSection(kind="sqlite"),
         )
         config = restore_moves(reader, config)
-        # Secrets are verified, but not written: the disk of the backups may have them only encrypted.
+        # Verify secret files but do not write them, so that they never reach the backup disk in plaintext.
         files = [
-            each._replace(path=scratch_dir / each.setting)
-            for each in list_referenced_files(config)
-            if not each.is_secret
+            reference._replace(path=scratch_dir / reference.setting)
+            for reference in list_referenced_files(config)
+            if not reference.is_secret
         ]
         await restore(reader, config, progress, files)
-        await _read_log(config, reader.manifest.log_nonce)
+        await _verify_log(config, reader.manifest.log_nonce)
 
 
-async def _read_log(config: ControllerConfig, nonce: bytes) -> None:
-    """Reads a whole log, which verifies every commit. Raises `LogError`."""
+async def _verify_log(config: ControllerConfig, nonce: bytes) -> None:
+    """Verifies every commit by reading the entire log. Raises `LogError` if the log is corrupt."""
     async with open_log(config) as log:
         head = await log.open(nonce)
         next_offset = 0
         while commits := await log.read(next_offset, SEGMENT_BYTES):
             next_offset = commits[-1][0] + 1
         if next_offset != head.next_offset:
-            raise LogCorrupt(f"the restored log ends at {next_offset}, not at {head.next_offset}")
+            raise LogCorrupt(
+                f"the restored log ends at offset {next_offset}, expected {head.next_offset}"
+            )

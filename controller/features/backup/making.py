@@ -1,7 +1,7 @@
-"""Makes a backup while the controller works.
+"""Creates a consistent backup while the controller is running.
 
-The log decides what belongs together: its end is read first, and whatever its commits name was stored before them. So
-everything that is read later exists, and is at least as new.
+The log head is read first. Everything that a commit refers to is stored before the commit itself, so the keys, blobs
+and payloads that are read afterwards are at least as recent as the log.
 """
 
 from __future__ import annotations
@@ -37,28 +37,29 @@ from souverix.version import VERSION
 
 _log = logging.getLogger(__name__)
 
-#: Largest file that a configuration may name, in bytes. Those with keys, certificates or passwords are far smaller.
+#: Maximum size of a file referenced by the configuration. Key, certificate and password files are far smaller.
 MAX_FILE_BYTES = 4 * 1024 * 1024
 
-#: How the settings begin whose files a new replica does not get: its key store takes their place.
+#: Prefixes of the settings whose files are not sent to a new replica, which uses its key store instead.
 _NOT_FOR_REPLICAS = ("tls.", "authority.", "trust.signing_key", "keys.identity")
 
 
 @dataclass(frozen=True, slots=True)
 class BackupSources:
-    """Where the parts of a replica's backup are."""
+    """The stores and files from which a backup is assembled."""
 
     replica: Replica
     blobs: BlobStore
     payloads: PayloadStore
-    #: The replica's configuration file; None if it was not started from a file.
+    #: The replica's configuration file, or None if it was started without one.
     configuration: Path | None
 
 
-class BackupMaker:
-    """One backup. `begin` says what it will hold, `pieces` yields the file.
+class BackupBuilder:
+    """Builds one backup. Call `begin` to get the manifest, then iterate over `pieces` to get the file's contents.
 
-    With `replica_files`, the recipient is a new replica. It gets these files, and the controller's secrets.
+    If `replica_files` is given, the backup is for a joining replica, and includes those files and the controller's
+    secrets.
     """
 
     def __init__(
@@ -71,12 +72,12 @@ class BackupMaker:
     ) -> None:
         self._sources = sources
         self._log = sources.replica.log
-        configured = sources.replica.config.backup.encrypt_to
-        configured_key = parse_recipient(configured) if configured else None
+        encrypt_to = sources.replica.config.backup.encrypt_to
+        configured_key = parse_recipient(encrypt_to) if encrypt_to else None
         self._recipient = recipient or configured_key
-        #: Secrets leave the host only for the owner of the key in the configuration, whoever asks for the backup.
+        #: Secrets are included only if the backup is encrypted to the configured key, regardless of who requests it.
         self._has_secrets = configured_key is not None and self._recipient == configured_key
-        #: A second key that opens this backup alone, for its restore on trial. None if it is not encrypted.
+        #: A single-use key that lets the test restore decrypt this backup. None if the backup is not encrypted.
         self.key = EncryptionKey.generate() if self._recipient else None
         self._with_payloads = with_payloads
         self._head = Head(0, b"", b"")
@@ -87,7 +88,7 @@ class BackupMaker:
         self._writer: BackupWriter | None = None
 
     async def begin(self) -> Backup:
-        """Chooses what the backup will hold. Raises `LogError`, `OSError`."""
+        """Selects the backup's contents and returns its manifest. Raises `LogError` or `OSError` if a read fails."""
         sources, replica = self._sources, self._sources.replica
         identity = replica.config.controller
         backup = Backup(
@@ -102,14 +103,14 @@ class BackupMaker:
         backup.create_time.FromDatetime(utc_now())
         self._head = head = await replica.continuity.read_head()
         backup.commits, backup.log_hash, backup.log_nonce = head.next_offset, head.hash, head.nonce
-        await replica.keys.fetch()  # A standby may not have the keys of the last commits yet.
+        await replica.keys.fetch()  # A standby may not have the keys for the latest commits yet.
         backup.omissions.extend(await asyncio.to_thread(self._read_files))
         self._digests = await asyncio.to_thread(sources.blobs.digests)
         payload_digests = await on_disk(sources.payloads.kept)
         if self._with_payloads:
             self._payloads = payload_digests
         elif payload_digests:
-            backup.omissions.add(subject="payloads", reason="left out on request")
+            backup.omissions.add(subject="payloads", reason="excluded by request")
         backup.files.extend(self._files)
         backup.blobs, backup.payloads = len(self._digests), len(self._payloads)
         storage = replica.log_storage
@@ -125,17 +126,20 @@ class BackupMaker:
         return backup
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """Yields the file. Gives way to other work. Raises `LogError`, `OSError`."""
-        async with aclosing(self._archive()) as pieces:
+        """Yields the backup file in chunks, encrypted if there is a recipient.
+
+        The work is throttled so that the controller stays responsive. Raises `LogError` or `OSError` if a read fails.
+        """
+        async with aclosing(self._archive()) as chunks:
             if self._recipient is None or self.key is None:
-                async for piece in pieces:
-                    yield piece
+                async for chunk in chunks:
+                    yield chunk
                 return
-            readers = (self._recipient, self.key.public_key().public_bytes_raw())
-            with closing(create_encryptor(readers)) as stream:
-                async for piece in pieces:
-                    for start in range(0, len(piece), PIECE_BYTES):
-                        yield stream.update(piece[start : start + PIECE_BYTES])
+            recipients = (self._recipient, self.key.public_key().public_bytes_raw())
+            with closing(create_encryptor(recipients)) as stream:
+                async for chunk in chunks:
+                    for start in range(0, len(chunk), PIECE_BYTES):
+                        yield stream.update(chunk[start : start + PIECE_BYTES])
                         await asyncio.sleep(0)
                 yield stream.update(b"")
 
@@ -146,36 +150,36 @@ class BackupMaker:
             yield writer.member(f"{FILES}{setting}", data)
         head = Head(0, EMPTY_HASH, self._head.nonce)
         while head.next_offset < self._head.next_offset:
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             segment, data = await self._segment(head)
             encoded = await asyncio.to_thread(writer.member, f"{LOG}{file_name(segment)}", data)
-            # Leave half of the time to others, who compete for the interpreter and the disk.
-            await asyncio.sleep(time.monotonic() - began_s)
+            # Sleep for as long as the work took, so that the backup uses at most half of the CPU and disk time.
+            await asyncio.sleep(time.monotonic() - start_s)
             yield encoded
             head = Head(segment.end, segment.hash_after, head.nonce)
         if head != self._head:
-            raise LogCorrupt(f"the log does not come to its hash at {head.next_offset}")
+            raise LogCorrupt(f"log hash mismatch at offset {head.next_offset}")
         yield writer.member(OWNERS, await sources.blobs.owners.dump())
         for digest in self._digests:
-            # A damaged blob is as good as none: the controller requests it again.
+            # Skip corrupt blobs. The controller treats them as missing and requests them again.
             with suppress(ChunkMissing):
                 data = await sources.blobs.get(digest)
                 yield writer.member(f"{BLOBS}{digest.removeprefix('sha256:')}", data)
         for digest, size_bytes in self._payloads.items():
-            async with aclosing(self._payload(digest, size_bytes)) as pieces:
-                async for piece in pieces:
-                    yield piece
+            async with aclosing(self._payload(digest, size_bytes)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
         yield writer.finish()
 
     @property
     def writer(self) -> BackupWriter:
-        """The writer of the archive. Raises `RuntimeError` before `begin`."""
+        """The archive writer. Raises `RuntimeError` if `begin` has not been called."""
         if self._writer is None:
-            raise RuntimeError("the backup has not begun")
+            raise RuntimeError("the backup has not been prepared")
         return self._writer
 
     def _read_files(self) -> list[BackupOmission]:
-        """Reads the configuration and the files that it names. Returns what is left out."""
+        """Reads the configuration file and the files that it references. Returns the files that were omitted."""
         omissions = []
         sources = self._sources
         files = list(list_referenced_files(sources.replica.config))
@@ -186,16 +190,20 @@ class BackupMaker:
             if is_replaced or setting in self._files or not path.exists():
                 continue
             if is_secret and not (self._has_secrets or self._is_for_replica):
-                reason = f"{path} is secret, and leaves this host only encrypted for the key in backup.encrypt_to"
+                reason = (
+                    f"{path} contains secrets, so it is included only in backups encrypted to the key in "
+                    "backup.encrypt_to"
+                )
                 omissions.append(BackupOmission(subject=setting, reason=reason))
             else:
                 self._files[setting] = read_bounded(path, MAX_FILE_BYTES)
         return omissions
 
     async def _segment(self, head: Head) -> tuple[Segment, bytes]:
-        """Returns the next part of the log as a file of its archive. Where it is archived, this is the same file.
+        """Returns the log segment that follows `head` and its encoded form, reusing an archive file if possible.
 
-        Old events may be removed meanwhile. The file may then begin earlier, and replaces those before it.
+        If old events are pruned during the backup, the segment may start before `head`. It then supersedes the earlier
+        segments that it overlaps.
         """
         log, end = self._log, self._head.next_offset
         archived = await log.file_at(head.next_offset) if isinstance(log, ArchivedLog) else None
@@ -206,13 +214,13 @@ class BackupMaker:
         return segment, await asyncio.to_thread(encode_segment, segment, commits)
 
     async def _payload(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:
-        """Yields a payload. One that was deleted meanwhile is left out."""
+        """Yields a payload as an archive member. Skips payloads that are corrupt or have been deleted."""
         try:
             file = await on_disk(self._sources.payloads.open, digest)
         except FileNotFoundError:
             return
         with file:
-            if await on_disk(_digest_in, file) != digest:
+            if await on_disk(_compute_file_digest, file) != digest:
                 _log.error("skipping a corrupt payload in the backup", extra={"digest": digest})
                 return
             yield self.writer.begin_member(
@@ -222,8 +230,8 @@ class BackupMaker:
                 yield self.writer.put(data)
 
 
-def _digest_in(file: BinaryIO) -> str:
-    """Returns the digest of a file, and goes back to its beginning."""
+def _compute_file_digest(file: BinaryIO) -> str:
+    """Computes a file's SHA-256 digest and rewinds the file."""
     hasher = hashlib.sha256()
     while data := file.read(PIECE_BYTES):
         hasher.update(data)

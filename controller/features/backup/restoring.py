@@ -1,8 +1,9 @@
-"""Puts a backup back where a configuration says: into a log of any kind, and the directories beside it.
+"""Restores a backup to the event log store and directories given in a configuration.
 
-The commits go into the archive, whose files they are already, and the store begins where they end. So a backup of an
-etcd log can be restored to SQLite, and the reverse. Nothing is ever overwritten. If the log exists and continues from
-the backup, only what is missing beside it is added: this completes an interrupted restore, and another replica.
+The backup's log segments are copied into the archive, and the store is initialized to start where they end. A backup of
+an etcd log can therefore be restored to SQLite, and vice versa. Existing data is never overwritten. If the log already
+exists and extends the backup, only missing files are added, which allows resuming an interrupted restore or restoring
+an additional replica.
 """
 
 from __future__ import annotations
@@ -49,37 +50,38 @@ from souverix.v1.backup_pb2 import Backup
 Progress = Callable[[int], None]
 
 
-class RestoreRefused(Exception):
-    """The backup cannot be restored there; nothing was changed. The message says what to do."""
+class RestoreRejected(Exception):
+    """The backup cannot be restored to the configured location. Nothing was changed."""
 
 
 @dataclass(slots=True)
-class Restored:
-    """What a restore has done."""
+class RestoreResult:
+    """The result of a restore."""
 
-    #: Number of commits that the log has beyond the backup. Above 0, the log was there before.
+    #: Number of commits in the log that are newer than the backup. Nonzero only if the log already existed.
     later_commits: int = 0
-    #: Files that the configuration names, and that were there already.
+    #: Referenced files that already existed and were left unchanged.
     kept: list[ReferencedFile] = field(default_factory=list)
-    #: Files that the configuration names, and that are neither there nor in the backup.
+    #: Referenced files that are neither on disk nor in the backup.
     missing: list[ReferencedFile] = field(default_factory=list)
 
 
-def check(reader: BackupReader, progress: Progress) -> bytes | None:
-    """Verifies a whole backup. Returns the configuration file in it, if there is one. Raises `BackupRefused`."""
+def verify_backup(reader: BackupReader, progress: Progress) -> bytes | None:
+    """Verifies a backup and returns its configuration file, if any. Raises `BackupRefused` if it is invalid."""
     configuration = None
     for member in reader.members():
         if member.name == CONFIGURATION:
             configuration = member.content(MAX_FILE_BYTES)
-        for piece in member.pieces:
-            progress(len(piece))
+        for chunk in member.pieces:
+            progress(len(chunk))
     return configuration
 
 
 def restore_moves(reader: BackupReader, config: ControllerConfig) -> ControllerConfig:
-    """Returns the settings of a verified backup's controller, which may have moved since its file was written.
+    """Returns `config` updated with the domain moves recorded in a verified backup.
 
-    Then it restores the list of its moves. Raises `ConfigError`, `OSError`.
+    If the controller moved after its configuration file was written, the move history is also restored to the data
+    directory. Raises `ConfigError` if the history is invalid, or `OSError` if it cannot be written.
     """
     path = config.controller.data_dir / moved.FILE_NAME
     if reader.manifest.domain == config.controller.domain or path.exists():
@@ -87,11 +89,11 @@ def restore_moves(reader: BackupReader, config: ControllerConfig) -> ControllerC
     for member in reader.members():
         if member.name == f"{FILES}{MOVES_SETTING}":
             data = member.content(MAX_FILE_BYTES)
-            after = moved.apply_moves(config, moved.decode_moves(data, path))
-            if after.controller.domain == reader.manifest.domain:
+            moved_config = moved.apply_moves(config, moved.decode_moves(data, path))
+            if moved_config.controller.domain == reader.manifest.domain:
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_durably(path, data)
-                return after
+                return moved_config
     return config
 
 
@@ -100,16 +102,28 @@ async def restore(
     config: ControllerConfig,
     progress: Progress,
     files: Iterable[ReferencedFile] | None = None,
-) -> Restored:
-    """Restores a backup that was verified. Raises `RestoreRefused`, `LogError`, `ConfigError`, `OSError`.
+) -> RestoreResult:
+    """Restores a backup that has already been verified.
 
-    `files` are the places for keys and certificates; by default those that the configuration names.
+    Args:
+        reader: The backup to restore.
+        config: The configuration that specifies the log store and data directories.
+        progress: Called with the size of each restored archive member, in bytes.
+        files: Destinations for keys and certificates. Defaults to the paths in `config`.
+
+    Raises:
+        RestoreRefused: If the backup is for another controller, the data directory is in use, or a different log
+            exists.
+        LogError: If the log cannot be written or is corrupt.
+        ConfigError: If the configuration is unusable.
+        OSError: If a file cannot be written.
     """
     backup, identity = reader.manifest, config.controller
     if (backup.controller, backup.domain) != (identity.id, identity.domain):
-        raise RestoreRefused(
-            f"the backup is of {backup.controller} in {backup.domain}, the configuration of {identity.id} in "
-            f"{identity.domain}: take the other backup, or correct the configuration"
+        raise RestoreRejected(
+            f"the backup is for {backup.controller} in domain {backup.domain}, but the configuration "
+            f"is for {identity.id} in domain {identity.domain}; use a matching backup or correct the "
+            "configuration"
         )
     head = Head(backup.commits, backup.log_hash, backup.log_nonce)
     with _exclusive_lock(identity.data_dir):
@@ -117,61 +131,62 @@ async def restore(
         async with open_log(config) as log:
             existing_head = await log.store.create(head)
             if existing_head != head:
-                await _check_continues(log, existing_head, head, config)
+                await _require_extends_backup(log, existing_head, head, config)
             destinations = list_referenced_files(config) if files is None else files
-            restored = await _Restore(config, destinations).run(reader, progress)
-            restored.later_commits = existing_head.next_offset - head.next_offset
+            result = await _BackupExtractor(config, destinations).run(reader, progress)
+            result.later_commits = existing_head.next_offset - head.next_offset
             await log.open(head.nonce)
             if head.next_offset and (not log.segments or log.segments[0].first):
                 raise LogCorrupt(
-                    f"the commits of the backup do not fit together in {log.directory.path}"
+                    f"the restored log segments in {log.directory.path} are not contiguous"
                 )
         if existing_head == head:
-            # Peers may hold events that were written after the backup. No sequence number must stand for two events.
+            # Peers may have events written after the backup, so start a new incarnation to avoid reusing their sequence
+            # numbers.
             IncarnationFile(identity.data_dir).advance(backup.incarnation + 1)
-        _forget_other_log(identity.data_dir, head)
-    return restored
+        _remove_foreign_witness(identity.data_dir, head)
+    return result
 
 
 async def restore_content(reader: BackupReader, config: ControllerConfig) -> None:
-    """Gives a new replica of a running log the archive, the blobs and the payloads of a backup that was verified.
+    """Restores only the log archive, blobs and payloads from a verified backup, to seed a new replica.
 
-    Raises `LogError`, `BlobStoreError`, `PayloadError`, `OSError`.
+    Raises `LogError`, `BlobStoreError`, `PayloadError` or `OSError` if the content cannot be stored.
     """
-    await _Restore(config, ()).run(reader, lambda size_bytes: None)
+    await _BackupExtractor(config, ()).run(reader, lambda size_bytes: None)
 
 
-def _forget_other_log(data_dir: Path, restored: Head) -> None:
-    """Removes the witness of another log than the restored one. The controller would refuse to start without that."""
+def _remove_foreign_witness(data_dir: Path, restored: Head) -> None:
+    """Removes a witness file left by a different log, which would prevent the controller from starting."""
     file = get_witness_file(data_dir)
     witness = file.load()
     if witness is not None and witness.head.nonce != restored.nonce:
-        # The other log has used sequence numbers of the stored incarnation.
+        # The other log has already used sequence numbers in the stored incarnation.
         incarnation = IncarnationFile(data_dir)
         incarnation.advance(incarnation.load() + 1)
         file.remove()
 
 
-class _Restore:
-    """Writes the members of a backup to where the configuration says."""
+class _BackupExtractor:
+    """Extracts a backup's archive members to their configured locations."""
 
     def __init__(self, config: ControllerConfig, files: Iterable[ReferencedFile]) -> None:
         data_dir = config.controller.data_dir
         self._archive = ArchiveDirectory(config.archive_directory)
         self._blobs = BlobStore(config.blob_directory)
         self._payloads = PayloadStore(data_dir / "payloads", 0)
-        self._files_by_setting = {each.setting: each for each in files}
-        self._restored = Restored()
+        self._files_by_setting = {file.setting: file for file in files}
+        self._restored = RestoreResult()
 
-    async def run(self, reader: BackupReader, progress: Progress) -> Restored:
+    async def run(self, reader: BackupReader, progress: Progress) -> RestoreResult:
         for member in reader.members():
             await self._put(member)
             progress(member.size)
         omitted = {omission.subject for omission in reader.manifest.omissions}
         self._restored.missing = [
-            each
-            for each in self._files_by_setting.values()
-            if not each.path.exists() and (not each.is_optional or each.setting in omitted)
+            file
+            for file in self._files_by_setting.values()
+            if not file.path.exists() and (not file.is_optional or file.setting in omitted)
         ]
         return self._restored
 
@@ -187,9 +202,9 @@ class _Restore:
         elif name.startswith(PAYLOADS):
             await on_disk(self._put_payload, f"sha256:{name.removeprefix(PAYLOADS)}", member)
         elif name.startswith(FILES):
-            named_file = self._files_by_setting.get(name.removeprefix(FILES))
-            if named_file is not None:
-                self._put_file(named_file, member.content(MAX_FILE_BYTES))
+            destination = self._files_by_setting.get(name.removeprefix(FILES))
+            if destination is not None:
+                self._put_file(destination, member.content(MAX_FILE_BYTES))
 
     def _put_payload(self, digest: str, member: BackupMember) -> None:
         stored_payload = self._payloads.stat(digest)
@@ -197,55 +212,58 @@ class _Restore:
             return
         self._payloads.delete(digest)
         with closing(self._payloads.draft(digest)) as draft:
-            for piece in member.pieces:
-                draft.append(piece, member.size)
+            for chunk in member.pieces:
+                draft.append(chunk, member.size)
             self._payloads.finish(draft, KEPT)
 
-    def _put_file(self, named_file: ReferencedFile, data: bytes) -> None:
-        if named_file.path.exists():
-            self._restored.kept.append(named_file)
+    def _put_file(self, destination: ReferencedFile, data: bytes) -> None:
+        if destination.path.exists():
+            self._restored.kept.append(destination)
             return
-        named_file.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_durably(named_file.path, data, private=named_file.is_secret, replace=False)
+        destination.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        write_durably(destination.path, data, private=destination.is_secret, replace=False)
 
 
 @contextmanager
 def _exclusive_lock(data_dir: Path) -> Iterator[None]:
-    """Excludes a running controller, and a second restore. Raises `RestoreRefused`."""
+    """Locks the data directory. Raises `RestoreRejected` if a controller or another restore is using it."""
     try:
         with lock_data_dir(data_dir):
             yield
     except StoreInUse as error:
-        raise RestoreRefused(f"{data_dir} is in use: stop its controller first") from error
+        raise RestoreRejected(f"{data_dir} is in use; stop the controller first") from error
 
 
-async def _check_continues(
+async def _require_extends_backup(
     log: ArchivedLog, existing_head: Head, head: Head, config: ControllerConfig
 ) -> None:
-    """Raises `RestoreRefused` unless a log that exists continues from the backup."""
-    continues = existing_head.nonce == head.nonce and existing_head.next_offset >= head.next_offset
-    if continues:
-        # If the store begins later, the archive must lead to it, which is checked at the end.
+    """Raises `RestoreRejected` unless the existing log extends the log in the backup."""
+    extends_backup = (
+        existing_head.nonce == head.nonce and existing_head.next_offset >= head.next_offset
+    )
+    if extends_backup:
+        # If the store has been trimmed past this offset, continuity is checked against the archive after the restore.
         with suppress(Trimmed):
-            continues = await log.store.hash_before(head.next_offset) == head.hash
-    if not continues:
-        raise RestoreRefused(
-            f"there is another log already, with {existing_head.next_offset} commits, and nothing was changed: to "
-            f"restore the backup, {how_to_remove(config)}"
+            extends_backup = await log.store.hash_before(head.next_offset) == head.hash
+    if not extends_backup:
+        raise RestoreRejected(
+            f"a different event log with {existing_head.next_offset} commits already exists, so "
+            f"nothing was changed; to restore the backup, {log_removal_instructions(config)}"
         )
 
 
-def how_to_remove(config: ControllerConfig) -> str:
-    """Says how an operator removes the log of a configuration."""
+def log_removal_instructions(config: ControllerConfig) -> str:
+    """Returns operator instructions for removing the configured event log."""
     if config.log.kind == "etcd" and config.log.endpoints:
-        return f"stop all replicas and delete the keys below {config.log.prefix} in etcd"
-    return f"move {config.controller.data_dir} away, except for {KEY_DIRECTORY}/ in it"
+        return f"stop all replicas and delete the etcd keys under {config.log.prefix}"
+    return f"move everything except {KEY_DIRECTORY}/ out of {config.controller.data_dir}"
 
 
-def summary(backup: Backup) -> str:
-    """Describes a backup in a line."""
+def format_backup_summary(backup: Backup) -> str:
+    """Formats a one-line summary of a backup."""
     created = backup.create_time.ToDatetime().isoformat(" ", "seconds")
     return (
-        f"{backup.controller} ({backup.domain}), made at {created} UTC by release {backup.release}; commits: "
-        f"{backup.commits}, pieces of blobs: {backup.blobs}, payloads: {backup.payloads}, files: {len(backup.files)}"
+        f"{backup.controller} ({backup.domain}), created at {created} UTC by release "
+        f"{backup.release}; commits: {backup.commits}, blob chunks: {backup.blobs}, payloads: "
+        f"{backup.payloads}, files: {len(backup.files)}"
     )

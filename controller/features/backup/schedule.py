@@ -1,11 +1,11 @@
-"""Makes backups of a replica on a schedule. Each one is restored on trial at once, by a process of its own.
+"""Creates scheduled backups, and verifies each with a test restore in a separate process.
 
-A backup gets its final name only after that. So every file with such a name could be restored once, and the names in
-the directory are all that a start has to know. One that failed the trial is kept under another name until a later one
-succeeds: perhaps only the room for the trial was missing.
+A backup gets its final file name only after the test restore succeeds. The file names are therefore the only state
+needed to resume the schedule after a restart. A backup that fails the test keeps an ".untested" suffix until the next
+backup replaces it, because the test may only have run out of disk space.
 
-Some changes trigger an extra backup (`changes.py`). These form a series of their own, so they never evict a scheduled
-backup or shift the schedule.
+Membership and key changes trigger extra backups (`changes.py`). These form a separate series, so they never evict a
+scheduled backup or shift the schedule.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from controller.eventlog.child_process import ChildFailed, run_module
 from controller.eventlog.disk import MIB, get_disk_space
 from controller.eventlog.errors import LogError
 from controller.features.backup.changes import UnsavedChanges
-from controller.features.backup.making import BackupMaker
+from controller.features.backup.making import BackupBuilder
 from controller.fleet.attention.signals import BackupSignal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
@@ -39,51 +39,51 @@ from souverix.trust.durable_files import sync_directory
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import EncryptionKey
 
-#: Longest pause after a failure, in seconds. A large log is not copied again and again meanwhile.
+#: Maximum delay before retrying a failed backup, in seconds. Long enough to avoid constantly copying a large log.
 RETRY_S = 900.0
 
 #: Delay from the first unsaved change to its backup. Later changes share that backup, and do not postpone it.
 CHANGE_DELAY_S = 60.0
 
-#: Number of change backups that are kept.
+#: Number of change-triggered backups to retain.
 CHANGE_BACKUPS_KEPT = 2
 
-#: After any backup, a change backup waits this many times as long as it took, up to `RETRY_S`. Otherwise a steady
-#: stream of revocations would keep a large controller copying its data all the time.
-REST_FACTOR = 4
+#: Cooldown before a change-triggered backup, as a multiple of the previous backup's duration (capped at `RETRY_S`).
+#: Without it, a steady stream of revocations would keep a large controller backing up continuously.
+COOLDOWN_FACTOR = 4
 
-#: Space that backups leave free: the disk may be that of the event log.
+#: Disk space that backups must leave free, because the event log may share the disk.
 RESERVED_BYTES = 1024**3
 
-#: Added to the name of a backup that was not restored on trial yet.
-UNTESTED = ".untested"
+#: File name suffix for a backup that has not passed its test restore.
+UNTESTED_SUFFIX = ".untested"
 
 _log = logging.getLogger(__name__)
 
 
 class BackupFailed(Exception):
-    """There is no room for a backup, or it could not be restored on trial."""
+    """There is not enough disk space for a backup, or its test restore failed."""
 
 
 @dataclass(slots=True)
-class _Series:
+class _BackupSeries:
     """The backups that share a trigger and a retention limit."""
 
-    #: Follows the time in their file names.
+    #: Appended to the timestamp in file names.
     tag: str
     kept: int
-    #: Free space that one needs, in multiples of its size.
+    #: Free space required to create a backup, as a multiple of its size.
     space_factor: int
     #: Earliest next attempt, in monotonic seconds.
     not_before_s: float = -math.inf
-    #: Why the last attempt failed. Empty: it succeeded.
+    #: The error from the last attempt, or empty if it succeeded.
     problem: str = ""
 
 
 class BackupSchedule:
-    """The automatic backups of one replica. Call `run` to run it."""
+    """Creates, tests and prunes a replica's automatic backups."""
 
-    def __init__(self, replica: Replica, new_backup: Callable[[], BackupMaker]) -> None:
+    def __init__(self, replica: Replica, new_backup: Callable[[], BackupBuilder]) -> None:
         self._replica = replica
         self._new_backup = new_backup
         self._settings = replica.config.backup
@@ -91,9 +91,10 @@ class BackupSchedule:
         identity = replica.config.controller
         self._prefix = f"{identity.id}-{identity.replica}-"
         self._interval_s = self._settings.interval_h * 3600
-        # A test restore needs as much space again. A change backup must also leave space for a scheduled one.
-        self._scheduled = _Series("", self._settings.keep, space_factor=2)
-        self._on_change = _Series("-change", CHANGE_BACKUPS_KEPT, space_factor=3)
+        # The test restore doubles the space needed. A change-triggered backup must also leave space for a scheduled
+        # backup.
+        self._scheduled = _BackupSeries("", self._settings.keep, space_factor=2)
+        self._on_change = _BackupSeries("-change", CHANGE_BACKUPS_KEPT, space_factor=3)
         self._changes = UnsavedChanges(replica)
         self._scratch = self._directory / f".{self._prefix}scratch"
         #: None until the directory has been read.
@@ -109,11 +110,11 @@ class BackupSchedule:
             yield catalogue.BACKUP_AGE, time.time() - self.status.newest_s
 
     async def run(self) -> None:
-        """Makes backups until cancelled. After a start, it continues with the schedule that the files show."""
+        """Creates backups until cancelled, resuming the schedule from the existing backup files."""
         await self._replica.replayed()
         with self._changes.following():
             all_series = (self._scheduled, self._on_change)
-            times_s = [await asyncio.to_thread(self._newest, each) for each in all_series]
+            times_s = [await asyncio.to_thread(self._newest, series) for series in all_series]
             await self._changes.load(max(time_s or 0.0 for time_s in times_s))
             while True:
                 newest_s = await asyncio.to_thread(self._newest, self._scheduled)
@@ -121,8 +122,8 @@ class BackupSchedule:
                 self.status = BackupSignal(newest_s, self._interval_s, problem)
                 await self._attempt(await self._wait_until_due(newest_s))
 
-    async def _wait_until_due(self, newest_s: float | None) -> _Series:
-        """Waits for the next backup, and returns its series. `newest_s` is the time of the newest scheduled one."""
+    async def _wait_until_due(self, newest_s: float | None) -> _BackupSeries:
+        """Waits until a backup is due and returns its series. `newest_s` is the time of the last scheduled backup."""
         wait_s = newest_s + self._interval_s - time.time() if newest_s is not None else 0.0
         scheduled_s = max(time.monotonic() + wait_s, self._scheduled.not_before_s)
         with suppress(TimeoutError):
@@ -134,9 +135,9 @@ class BackupSchedule:
                     return self._on_change
         return self._scheduled
 
-    async def _attempt(self, series: _Series) -> None:
+    async def _attempt(self, series: _BackupSeries) -> None:
         """Creates a backup, and records the outcome."""
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         try:
             with self._changes.saving():
                 await self._make(series)
@@ -148,27 +149,27 @@ class BackupSchedule:
             _log.exception("scheduled backup failed", extra={"error": series.problem})
         else:
             series.problem = self._on_change.problem = ""
-            rest_s = min(REST_FACTOR * (time.monotonic() - began_s), RETRY_S)
-            self._on_change.not_before_s = time.monotonic() + rest_s
+            cooldown_s = min(COOLDOWN_FACTOR * (time.monotonic() - start_s), RETRY_S)
+            self._on_change.not_before_s = time.monotonic() + cooldown_s
             return
         retry_s = time.monotonic() + min(self._interval_s, RETRY_S)
         series.not_before_s = self._on_change.not_before_s = retry_s
 
-    async def _make(self, series: _Series) -> None:
-        """Makes a backup, restores it on trial, and deletes old ones."""
-        began_s = time.monotonic()
+    async def _make(self, series: _BackupSeries) -> None:
+        """Creates a backup, runs its test restore, and prunes old backups."""
+        start_s = time.monotonic()
         await asyncio.to_thread(self._clear_scratch)
         try:
             backup = self._new_backup()
             manifest = await backup.begin()
-            # `backup.keep` may be lower than it was.
+            # Prune first, in case `backup.keep` has been lowered.
             await asyncio.to_thread(self._delete_oldest, series)
             self._check_disk_space(series.space_factor * manifest.estimated_bytes)
             path = self._directory / file_name(manifest, series.tag)
             await self._write(backup, self._scratch / path.name)
-            untested = await asyncio.to_thread(self._put_untested, series, path.name)
-            await self._restore_on_trial(untested, backup.key)
-            size_bytes = await asyncio.to_thread(self._put_tested, series, untested, path)
+            untested_path = await asyncio.to_thread(self._put_untested, series, path.name)
+            await self._restore_on_trial(untested_path, backup.key)
+            size_bytes = await asyncio.to_thread(self._put_tested, series, untested_path, path)
         finally:
             await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
         _log.info(
@@ -176,23 +177,23 @@ class BackupSchedule:
             extra={
                 "path": str(path),
                 "bytes": size_bytes,
-                "seconds": round(time.monotonic() - began_s, 1),
+                "seconds": round(time.monotonic() - start_s, 1),
             },
         )
 
     def _clear_scratch(self) -> None:
-        """Makes an empty directory for what is not complete. A process that was killed may have left one."""
+        """Creates an empty scratch directory, removing any files left behind by a crash."""
         shutil.rmtree(self._scratch, ignore_errors=True)
         self._scratch.mkdir(parents=True, mode=0o700)
 
-    def _put_untested(self, series: _Series, name: str) -> Path:
-        """Moves a complete backup out of the scratch directory, instead of earlier ones that failed their trial."""
-        for earlier in self._files(series, UNTESTED):
-            earlier.unlink()
-        return (self._scratch / name).rename(self._directory / f"{name}{UNTESTED}")
+    def _put_untested(self, series: _BackupSeries, name: str) -> Path:
+        """Moves a finished backup out of the scratch directory, replacing earlier untested backups."""
+        for old_path in self._files(series, UNTESTED_SUFFIX):
+            old_path.unlink()
+        return (self._scratch / name).rename(self._directory / f"{name}{UNTESTED_SUFFIX}")
 
-    def _put_tested(self, series: _Series, untested: Path, path: Path) -> int:
-        """Gives a backup its name, and deletes the oldest ones. Returns its size in bytes."""
+    def _put_tested(self, series: _BackupSeries, untested: Path, path: Path) -> int:
+        """Gives a tested backup its final name and prunes old backups. Returns the backup's size in bytes."""
         untested.rename(path)
         self._delete_oldest(series)
         if series is self._scheduled:
@@ -201,36 +202,40 @@ class BackupSchedule:
         sync_directory(self._directory)
         return path.stat().st_size
 
-    def _delete_oldest(self, series: _Series) -> None:
-        """Deletes all but the backups to keep. Those with a time in the future go first: their clock was wrong."""
-        now = self._prefix + utc_now().strftime(TIME_FORMAT) + series.tag
-        tested = sorted(self._tested(series), key=lambda path: path.name.partition(".")[0] <= now)
-        for old in tested[: -series.kept]:
-            old.unlink()
+    def _delete_oldest(self, series: _BackupSeries) -> None:
+        """Deletes backups beyond the retention limit. Future-dated backups, created under a wrong clock, are deleted
+        first.
+        """
+        current_stem = self._prefix + utc_now().strftime(TIME_FORMAT) + series.tag
+        backups = sorted(
+            self._tested(series), key=lambda path: path.name.partition(".")[0] <= current_stem
+        )
+        for old_path in backups[: -series.kept]:
+            old_path.unlink()
 
     def _check_disk_space(self, size_bytes: int) -> None:
-        """Checks that the disk has `size_bytes` free, beyond the reserve. Raises `BackupFailed`, `OSError`."""
+        """Raises `BackupFailed` unless `size_bytes` plus the reserve are free, or `OSError` if the check fails."""
         needed_bytes, free_bytes = (
             size_bytes + RESERVED_BYTES,
             get_disk_space(self._directory).free_bytes,
         )
         if free_bytes < needed_bytes:
             raise BackupFailed(
-                f"{self._directory} has {free_bytes // MIB} MiB free, and {needed_bytes // MIB} are needed for a "
-                "backup and its restore on trial: make room, or lower backup.keep"
+                f"{self._directory} has {free_bytes // MIB} MiB free, but a backup and its test "
+                f"restore need {needed_bytes // MIB} MiB; free up disk space or lower backup.keep"
             )
 
-    async def _write(self, backup: BackupMaker, path: Path) -> None:
+    async def _write(self, backup: BackupBuilder, path: Path) -> None:
         await asyncio.to_thread(path.touch, 0o600)
         with await open_in_thread(path, "wb") as file:
-            async with aclosing(backup.pieces()) as pieces:
-                async for piece in pieces:
-                    await asyncio.to_thread(file.write, piece)
+            async with aclosing(backup.pieces()) as chunks:
+                async for chunk in chunks:
+                    await asyncio.to_thread(file.write, chunk)
             file.flush()
             await asyncio.to_thread(os.fsync, file.fileno())
 
     async def _restore_on_trial(self, path: Path, key: EncryptionKey | None) -> None:
-        """Runs `souverix-controller restore-drill`. It opens the backup with the backup's own key."""
+        """Runs `souverix-controller restore-drill` in a subprocess, passing the backup's single-use key on stdin."""
         arguments = ["restore-drill", str(path), "--in", str(self._scratch)]
         if key is not None:
             arguments += ["--key-file", "-"]
@@ -240,27 +245,31 @@ class BackupSchedule:
         except ChildFailed as error:
             raise BackupFailed(f"{path} cannot be restored: {error}") from error
 
-    def _files(self, series: _Series, suffix: str = "") -> list[Path]:
-        """Returns the files of a series. The pattern matches no backup of another replica, whatever its id is."""
+    def _files(self, series: _BackupSeries, suffix: str = "") -> list[Path]:
+        """Lists the files in a series. The pattern excludes other replicas' backups, even if their IDs share a
+        prefix.
+        """
         pattern = f"{self._prefix}????????T??????Z{series.tag}.tar*{suffix}"
         return list(self._directory.glob(pattern))
 
-    def _tested(self, series: _Series) -> list[Path]:
-        """Returns the backups that were restored on trial, the oldest first."""
+    def _tested(self, series: _BackupSeries) -> list[Path]:
+        """Lists the backups that passed their test restore, oldest first."""
         paths = self._files(series)
         return sorted(
             path for path in paths if path.name.endswith((PLAIN_SUFFIX, ENCRYPTED_SUFFIX))
         )
 
-    def _newest(self, series: _Series) -> float | None:
-        """Returns when the newest of them was begun, in seconds since the epoch. Ignores times in the future."""
+    def _newest(self, series: _BackupSeries) -> float | None:
+        """Returns the start time of the latest tested backup, in seconds since the epoch. Ignores
+        future-dated files.
+        """
         now_s = utc_now().timestamp()
         for path in reversed(self._tested(series)):
             with suppress(ValueError):
-                begun = datetime.strptime(
+                start_time = datetime.strptime(
                     path.name[len(self._prefix) :].partition(".")[0], TIME_FORMAT + series.tag
                 )
-                begun_s = begun.replace(tzinfo=UTC).timestamp()
-                if begun_s <= now_s:
-                    return begun_s
+                start_s = start_time.replace(tzinfo=UTC).timestamp()
+                if start_s <= now_s:
+                    return start_s
         return None

@@ -1,5 +1,6 @@
-"""EnrollmentService: join tokens, and machines that wait for approval. The machines call
-`controller/features/enrollment/join.py`.
+"""EnrollmentService: lets operators manage join tokens and approve or reject enrollments.
+
+The RPCs that joining machines call are in `controller/features/enrollment/join.py`.
 """
 
 from __future__ import annotations
@@ -16,9 +17,13 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.children import check_can_delegate
-from controller.features.enrollment.replacement import why_not_replaceable
-from controller.features.enrollment.replicas import shared_etcd_of
-from controller.features.enrollment.token_validity import is_orphaned, predates_revocation, role_for
+from controller.features.enrollment.replacement import find_replacement_blocker
+from controller.features.enrollment.replicas import require_shared_etcd
+from controller.features.enrollment.token_validity import (
+    is_orphaned,
+    predates_revocation,
+    required_role,
+)
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.fleet.enrollment.errors import CaUnavailable, QueueFull
@@ -54,14 +59,14 @@ from souverix.v1 import enrollment_pb2, node_pb2
 
 M = TypeVar("M", bound=Message)
 
-#: Maximum length of a reason, in bytes.
+#: Maximum length of the `reason` field, in bytes.
 MAX_REASON_BYTES = 1024
 
 
 class _IssuerMethods(ResourceMethods[M]):
-    """Resources that only the controller with the domain's certificate authority writes.
+    """Base class for resources that may only be written by the controller that has the domain's CA.
 
-    Only the issuer can ensure that a token is used once. Without an issuer, a replica shows them and forwards writes.
+    A single writer is needed to enforce a token's usage limit. Other controllers serve reads and forward writes.
     """
 
     def __init__(self, replica: Replica, issuer: Issuer | None) -> None:
@@ -78,7 +83,11 @@ class _IssuerMethods(ResourceMethods[M]):
         *,
         needs_authority: bool = True,
     ) -> Any:
-        """Makes a write where the certificate authority is. Raises `CaUnavailable`."""
+        """Performs a write on the controller that has the domain's CA.
+
+        Arguments are as for `ResourceMethods.write`, except that `needs_authority` is ignored on that controller.
+        Raises `CaUnavailable` if the write is handled by a controller without the CA.
+        """
 
         def decide_at_issuer(context: WriteContext) -> None:
             if self._issuer is None or domain != self._own_domain:
@@ -95,22 +104,22 @@ class _IssuerMethods(ResourceMethods[M]):
     def _not_held(self, domain: str) -> CaUnavailable:
         record = self._state.authority.record_of(domain)
         if domain == self._own_domain:
-            cause = f"the controller of {domain} has no certificate authority, so it cannot enroll machines"
-            next_step = (
-                "add [tls], [ca] and listen.enrollment_address to its configuration, "
-                'as the guide "Enroll machines" says'
-            )
+            cause = f"the controller for domain {domain} has no CA, so it cannot enroll machines"
+            next_step = "add [tls], [ca] and listen.enrollment_address to the controller's configuration file"
         elif record is not None and not record.controller:
             cause = f"domain {domain} has no controller of its own, so it cannot enroll machines"
-            next_step = "enroll the machine in the nearest domain above that has one, and then move the node"
+            next_step = "enroll the machine in the nearest parent domain that has a controller, then move the node"
         else:
-            cause = f"only the controller of {domain} enrolls its machines, and the request cannot be passed on to it"
-            next_step = "do this at that controller, which also works while it is cut off"
+            cause = (
+                f"only the controller for domain {domain} can enroll its machines, and the request cannot "
+                "be forwarded there"
+            )
+            next_step = "send the request directly to that controller, which works even while it is disconnected"
         return CaUnavailable(cause, domain=domain, next_step=next_step)
 
 
 class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
-    """The join tokens of one replica."""
+    """Implements the join token RPCs."""
 
     kind = ResourceKind(enrollment_pb2.JoinToken, tokens.COLLECTION, JOIN_TOKEN, deletable=False)
 
@@ -118,26 +127,29 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         self,
         replica: Replica,
         issuer: Issuer | None,
-        waiting: Callable[[], EnrollmentIndex],
+        get_enrollment_index: Callable[[], EnrollmentIndex],
         grants: PendingGrants,
     ) -> None:
         super().__init__(replica, issuer)
-        self._open_counts = waiting
+        self._open_counts = get_enrollment_index
         self._grants = grants
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Creates a token. The secret is generated here and not stored. Raises `NotFound` for an unknown domain."""
+        """Creates a join token and returns its secret, of which only a hash is stored.
+
+        Raises `NotFound` if the domain does not exist.
+        """
         domain = check_id(request.domain or self._own_domain, "domain")
         spec = request.spec
         check_spec(spec)
         authorizer = self._replica.authorizer
-        if role_for(spec) is Role.FLEET_ADMIN:
-            action = f"a token for a {enum_field_name(spec, 'kind').lower()}"
+        if required_role(spec) is Role.FLEET_ADMIN:
+            action = f"creating a {enum_field_name(spec, 'kind').lower()} token"
             authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
         if domain != self._own_domain and domain not in self._state.authority.records:
-            raise NotFound(f"domain {domain} is not known here", domain=domain)
+            raise NotFound(f"domain {domain} not found", domain=domain)
         if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
-            # Before the call is forwarded: a controller above knows more domains than the parent does.
+            # Check before forwarding, because an upstream controller knows more domain IDs than the parent does.
             self._check_child_id(spec, domain)
         elif spec.node:
             check_not_retired(self._state, f"nodes/{spec.node}", domain)
@@ -166,22 +178,23 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 )
             if not is_reachable and spec.kind not in enrollments.KINDS:
                 raise WrongState(
-                    f"the controller of {domain} cannot say where it is reached: set "
-                    "listen.enrollment_address, and listen.host if it listens on all addresses",
+                    f"the controller for domain {domain} has no address to advertise; set "
+                    "listen.enrollment_address, and also listen.host if it listens on all interfaces",
                     domain=domain,
                 )
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
                 if not authorizer.enforced:
                     raise WrongState(
-                        f"a token for a replica hands out the private keys of {domain}, and roles are not enforced "
-                        'there, so every node could make one: set access.mode = "enforce" first',
+                        "replica tokens require RBAC, because otherwise any node could create one "
+                        f'and obtain the private keys of {domain}; set access.mode = "enforce" first',
                         domain=domain,
                     )
-                shared_etcd_of(self._replica)
+                require_shared_etcd(self._replica)
                 if spec.name in replicas:
                     raise AlreadyExists(
-                        f"{domain} has a replica {spec.name}; choose another id. If it is gone for good, run "
-                        f"`souverixctl delete replica {spec.name}`",
+                        f"replica {spec.name} already exists in domain {domain}; choose another ID, "
+                        f"or run `souverixctl delete replica {spec.name}` if that replica is "
+                        "permanently gone",
                         domain=domain,
                     )
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
@@ -193,7 +206,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 create_principal=caller.principal,
                 create_time=timestamp(now_ms),
                 needs_role=authorizer.enforced
-                and authorizer.allows(role_for(spec), caller, domain),
+                and authorizer.allows(required_role(spec), caller, domain),
                 create_groups=caller.groups,
                 incarnation=restored_incarnation(context.proposal, domain),
             )
@@ -230,12 +243,12 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     async def revoke_join_token(
         self, request: enrollment_pb2.RevokeJoinTokenRequest, caller: Caller
     ) -> enrollment_pb2.RevokeJoinTokenResponse:
-        """Revokes a token."""
+        """Revokes a join token."""
 
         def revoke(context: WriteContext, join_token_record: tokens.Record) -> tokens.Record:
             if not tokens.is_revocable(join_token_record, context.proposal.wall_ms):
                 raise WrongState(
-                    f"{request.name} cannot be used any more, so there is nothing to take back",
+                    f"cannot revoke {request.name}: the token is already used, expired or revoked",
                     subject=request.name,
                 )
             record = tokens.Record(revoked=True)
@@ -245,7 +258,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         return await self.replace(request, caller, request, revoke)
 
     def complete(self, resource: enrollment_pb2.JoinToken, facts: Facts, subject: str) -> None:
-        """Adds the present state, and the encrypted fields if this controller can decrypt them."""
+        """Fills in the token's current state, and its encrypted fields if this controller can decrypt them."""
         record = JOIN_TOKEN.require(facts, resource.domain, subject)
         if decrypted := decrypt_record(record, self._replica.signer):
             resource.spec.CopyFrom(decrypted.spec)
@@ -264,11 +277,13 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         resource.use_count = tokens.use_count(record)
 
     def matches(self, request: Any, resource: enrollment_pb2.JoinToken) -> bool:
-        """Tells whether a list shows a token."""
+        """Returns whether a token matches the list request's state filter."""
         return not request.states or resource.state in request.states
 
     def _stored_form(self, context: WriteContext, record: tokens.Record) -> tokens.Record:
-        """Encrypts a new record if it is for a child, and then names the child in the request's audit entry."""
+        """Returns the token record to store. A child controller's details are encrypted, and added to the
+        audit entry.
+        """
         spec = record.spec
         if spec.kind != enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
             return record
@@ -278,43 +293,44 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         return encrypt_record(record, self._replica.signer)
 
     def _check_child_id(self, spec: enrollment_pb2.JoinTokenSpec, parent: str) -> None:
-        """Raises `AlreadyExists` if a new child's id is taken, and `WrongState` if a child cannot be replaced."""
+        """Raises `AlreadyExists` if a new child's ID is in use, or `WrongState` if the child cannot be replaced."""
         child, controller = spec.name, controller_id_for_domain(spec.name)
-        subject, why_not = f"domains/{child}", why_not_replaceable(self._state, child, parent)
-        lost = {
+        subject, blocker = f"domains/{child}", find_replacement_blocker(self._state, child, parent)
+        lost_controllers = {
             *self._grants.pending(),
-            *(each.controller for each in lost_children(self._replica)),
+            *(record.controller for record in lost_children(self._replica)),
         }
-        if parent == self._own_domain and controller in lost:
+        if parent == self._own_domain and controller in lost_controllers:
             raise AlreadyExists(
-                f"domain {child} is a member whose grant this controller lost in a restore",
+                f"domain {child} is an existing child, but this controller lost its membership in a restore",
                 subject=subject,
-                next_step=f"admit it with all its data: {admit_command(controller)}",
+                next_step=f"readmit the child with its data: {admit_command(controller)}",
             )
         if spec.replace:
-            if why_not:
+            if blocker:
                 next_step = (
                     "check the domain and its parent with `souverixctl federation status`; to join as a new domain, "
                     f"omit --replace and {NEW_ID_HINT}"
                 )
-                raise WrongState(why_not, subject=subject, next_step=next_step)
+                raise WrongState(blocker, subject=subject, next_step=next_step)
         elif reason := id_conflict_reason(self._state, child, controller, parent):
-            rebuild = f"{NEW_ID_HINT}. If {child} has lost its host and its backups, rebuild it with --replace"
+            rebuild_hint = f"{NEW_ID_HINT}. If {child} has lost its host and its backups, rebuild it with --replace"
             raise AlreadyExists(
-                reason, subject=subject, next_step=NEW_ID_HINT if why_not else rebuild
+                reason, subject=subject, next_step=NEW_ID_HINT if blocker else rebuild_hint
             )
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
         open_count = self._open_counts().open_tokens(domain, now_ms)
         if open_count >= tokens.MAX_OPEN:
             raise QueueFull(
-                f"{open_count} tokens of domain {domain} are open; revoke some, or wait until they are used",
+                f"too many open join tokens in domain {domain} ({open_count}); revoke unused tokens, "
+                "or wait until they are used or expire",
                 domain=domain,
             )
 
 
 class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
-    """The enrollments of one replica."""
+    """Implements the RPCs that list, approve and reject enrollments."""
 
     kind = ResourceKind(
         enrollment_pb2.Enrollment, enrollments.COLLECTION, ENROLLMENT, deletable=False
@@ -323,16 +339,16 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     async def approve_enrollment(
         self, request: enrollment_pb2.ApproveEnrollmentRequest, caller: Caller
     ) -> enrollment_pb2.ApproveEnrollmentResponse:
-        """Approves a waiting machine, which then gets its certificate."""
+        """Approves a pending enrollment. The machine receives its certificate on its next attempt."""
         return await self._apply_step(EnrollmentStep.APPROVE, request, caller)
 
     async def reject_enrollment(
         self, request: enrollment_pb2.RejectEnrollmentRequest, caller: Caller
     ) -> enrollment_pb2.RejectEnrollmentResponse:
-        """Rejects a machine. Raises `InvalidField` without a reason."""
+        """Rejects an enrollment. Raises `InvalidField` if the reason is empty."""
         if not request.reason:
             raise InvalidField(
-                "reason", "is required: whoever stands before the machine is told it"
+                "reason", "is required; it is shown to the person enrolling the machine"
             )
         return await self._apply_step(EnrollmentStep.REJECT, request, caller)
 
@@ -350,7 +366,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         return await self.replace(request, caller, request, decide)
 
     def complete(self, resource: enrollment_pb2.Enrollment, facts: Facts, subject: str) -> None:
-        """Adds the present stage, and names the keys."""
+        """Fills in the node ID, the current stage, and the key and certificate fingerprints."""
         record: enrollments.Record = ENROLLMENT.require(facts, resource.domain, subject)
         resource.node = record.tpm.node or subject.partition("/")[2]
         resource.stage = stage_at(record, wall_clock_ms())  # type: ignore[assignment]
@@ -359,68 +375,72 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
             resource.certificate_fingerprint = hashlib.sha256(record.certificate).hexdigest()
 
     def matches(self, request: Any, resource: enrollment_pb2.Enrollment) -> bool:
-        """Tells whether a list shows an enrollment."""
+        """Returns whether an enrollment matches the list request's stage filter."""
         return not request.stages or resource.stage in request.stages
 
 
-def _check_machines(spec: enrollment_pb2.JoinTokenSpec) -> None:
+def _check_machine_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
     if spec.node:
         check_id(spec.node, "spec.node")
     if spec.max_uses > (1 if spec.node else tokens.MAX_USES):
-        raise InvalidField("spec.max_uses", f"is at most {tokens.MAX_USES}, and 1 for a named node")
+        raise InvalidField(
+            "spec.max_uses",
+            f"must be at most {tokens.MAX_USES}, or 1 if the token is for a specific node",
+        )
     check_node_spec(spec.node_spec, "spec.node_spec")
     is_relay_token = spec.kind == enrollment_pb2.ENROLLMENT_KIND_RELAY
     if spec.node_spec.kind and (spec.node_spec.kind == node_pb2.NODE_KIND_RELAY) != is_relay_token:
         raise InvalidField(
-            "spec.node_spec.kind", "must be relay in a relay token (--relay), and only there"
+            "spec.node_spec.kind",
+            "must be relay for a relay token (--relay), and must not be relay otherwise",
         )
 
 
-def _check_child(spec: enrollment_pb2.JoinTokenSpec) -> None:
+def _check_child_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
     check_id(spec.name, "spec.name")
     check_id(controller_id_for_domain(spec.name), "spec.name")
     if spec.level and spec.level not in DOMAIN_KINDS:
-        raise InvalidField("spec.level", "is regional, local or autonomous")
+        raise InvalidField("spec.level", "must be regional, local or autonomous")
     if spec.replace and spec.level:
         raise InvalidField(
             "spec.level", "does not apply to a replacement: the domain keeps its level"
         )
     if spec.replace and not spec.reason:
-        raise InvalidField("spec.reason", "is required for a replacement, for the audit log")
+        raise InvalidField("spec.reason", "is required when replacing a controller")
 
 
-def _check_user(spec: enrollment_pb2.JoinTokenSpec) -> None:
+def _check_user_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
     try:
         check_identity_name(spec.name)
     except NameInvalid as error:
         raise InvalidField("spec.name", str(error)) from error
 
 
-def _check_replica(spec: enrollment_pb2.JoinTokenSpec) -> None:
+def _check_replica_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
     check_id(spec.name, "spec.name")
 
 
-_MACHINES = (_check_machines, ("node", "needs_approval", "max_uses", "node_spec"))
+_MACHINE_SPEC_RULES = (_check_machine_spec, ("node", "needs_approval", "max_uses", "node_spec"))
 
-#: For each kind of token: its check, and the fields that only some kinds have.
-_SPECS: dict[int, tuple[Callable[[enrollment_pb2.JoinTokenSpec], None], tuple[str, ...]]] = {
-    enrollment_pb2.ENROLLMENT_KIND_NODE: _MACHINES,
-    enrollment_pb2.ENROLLMENT_KIND_RELAY: _MACHINES,
-    enrollment_pb2.ENROLLMENT_KIND_CONTROLLER: (_check_child, ("name", "level", "replace")),
-    enrollment_pb2.ENROLLMENT_KIND_USER: (_check_user, ("name",)),
-    enrollment_pb2.ENROLLMENT_KIND_REPLICA: (_check_replica, ("name",)),
+#: Maps each token kind to its validator and its kind-specific fields.
+_SPEC_RULES: dict[int, tuple[Callable[[enrollment_pb2.JoinTokenSpec], None], tuple[str, ...]]] = {
+    enrollment_pb2.ENROLLMENT_KIND_NODE: _MACHINE_SPEC_RULES,
+    enrollment_pb2.ENROLLMENT_KIND_RELAY: _MACHINE_SPEC_RULES,
+    enrollment_pb2.ENROLLMENT_KIND_CONTROLLER: (_check_child_spec, ("name", "level", "replace")),
+    enrollment_pb2.ENROLLMENT_KIND_USER: (_check_user_spec, ("name",)),
+    enrollment_pb2.ENROLLMENT_KIND_REPLICA: (_check_replica_spec, ("name",)),
 }
 
 
 def check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
     """Raises `InvalidWrite` if the spec of a new token is not valid for its kind."""
-    check_kind, fields = _SPECS.get(spec.kind, (None, ()))
+    check_kind, fields = _SPEC_RULES.get(spec.kind, (None, ()))
     if check_kind is None:
         raise InvalidField("spec.kind", "is required")
     for field, _ in spec.ListFields():
         if field.name not in ("kind", "expire_time", "reason", *fields):
             kind = enum_field_name(spec, "kind").lower()
-            raise InvalidField(f"spec.{field.name}", f"does not apply to a token for a {kind}")
+            raise InvalidField(f"spec.{field.name}", f"does not apply to a {kind} token")
     check_kind(spec)
     check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
 
@@ -430,5 +450,5 @@ def _expiry_ms(spec: enrollment_pb2.JoinTokenSpec, now_ms: int) -> int:
         return now_ms + tokens.DEFAULT_LIFETIME_MS
     expiry_ms: int = spec.expire_time.ToMilliseconds()
     if not now_ms < expiry_ms <= now_ms + tokens.MAX_LIFETIME_MS:
-        raise InvalidField("spec.expire_time", "is past, or more than 30 days away")
+        raise InvalidField("spec.expire_time", "must be in the future and within 30 days")
     return expiry_ms

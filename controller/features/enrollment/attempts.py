@@ -1,4 +1,4 @@
-"""Protects the joining of machines: limits failed attempts, and makes nonces that count once. Times are arguments."""
+"""Rate limiting and single-use nonces for enrollment. Callers supply the current time."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.trust.renewal import NONCE_BYTES
 
-#: How many callers are remembered, at some 200 bytes each. Above it, the one seen least recently is forgotten.
-MAX_REMEMBERED = 4096
+#: Maximum number of tracked callers (about 200 bytes each). The least recently seen caller is evicted first.
+MAX_TRACKED_CALLERS = 4096
 
 
-class Attempts:
-    """Allows each caller a burst of failures, then a steady rate. Successful attempts do not count."""
+class AttemptLimiter:
+    """A per-caller token bucket that allows `burst` recorded attempts, and then `per_s` attempts per second."""
 
     def __init__(self, per_s: float, burst: int) -> None:
         self._per_s = per_s
@@ -23,37 +23,37 @@ class Attempts:
         self._buckets: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def wait_s(self, caller: str, now_s: float) -> float:
-        """Returns the seconds until a caller may try again. 0: now."""
+        """Returns the seconds until a caller may try again, or 0 if it is not being limited."""
         bucket = self._buckets.get(caller)
         return bucket.wait_s(now_s) if bucket is not None else 0.0
 
     def note(self, caller: str, now_s: float) -> None:
-        """Records a failure of a caller."""
+        """Counts an attempt against a caller's limit."""
         bucket = self._buckets.get(caller)
         if bucket is None:
             bucket = self._buckets[caller] = TokenBucket(self._per_s, self._burst, now_s)
-            if len(self._buckets) > MAX_REMEMBERED:
+            if len(self._buckets) > MAX_TRACKED_CALLERS:
                 self._buckets.popitem(last=False)
         self._buckets.move_to_end(caller)
         bucket.take(now_s)
 
 
-#: How long a nonce is valid: enough for a round trip on the worst link, and a signature.
-LIFE_MS = 60_000
+#: Nonce lifetime: long enough for a signature and a round trip on a very slow link.
+NONCE_LIFETIME_MS = 60_000
 
-#: How many used nonces are remembered. Above it, the oldest could be used again. That gives an attacker nothing: what
-#: it signs is useful only to the holder of the same key.
-MAX_USED = 65_536
+#: Maximum number of used nonces to remember. An evicted nonce could be replayed, but the resulting certificate is
+#: useless without the private key.
+MAX_USED_NONCES = 65_536
 
 RANDOM_BYTES = 8
 _TIME_BYTES = 8
 
 
-class Nonces:
-    """The nonces of one process. `key` is generated when the process starts."""
+class NonceIssuer:
+    """Issues and validates single-use nonces, authenticated with a per-process HMAC `key`."""
 
-    def __init__(self, key: bytes, life_ms: int = LIFE_MS) -> None:
-        self._life_ms = life_ms
+    def __init__(self, key: bytes, lifetime_ms: int = NONCE_LIFETIME_MS) -> None:
+        self._life_ms = lifetime_ms
         self._key = key
         self._used: OrderedDict[bytes, int] = OrderedDict()
 
@@ -63,25 +63,25 @@ class Nonces:
         return prefix + self._mac(prefix)
 
     def check(self, nonce: bytes, now_ms: int) -> None:
-        """Raises `EnrollmentRejected` unless the nonce was issued here, is recent, and was not used."""
+        """Raises `EnrollmentRejected` unless the nonce was issued by this process and is unexpired and unused."""
         prefix = nonce[: _TIME_BYTES + RANDOM_BYTES]
-        is_ours = hmac.compare_digest(nonce[len(prefix) :], self._mac(prefix))
+        is_authentic = hmac.compare_digest(nonce[len(prefix) :], self._mac(prefix))
         age_ms = now_ms - int.from_bytes(nonce[:_TIME_BYTES])
         if (
             len(nonce) != NONCE_BYTES
-            or not is_ours
+            or not is_authentic
             or not 0 <= age_ms < self._life_ms
             or nonce in self._used
         ):
             raise EnrollmentRejected(
                 "RECOVERY_NONCE_UNKNOWN",
-                "the nonce was not given out here, was used, or is too old; begin the recovery anew",
+                "the nonce is unknown, expired or already used; restart the certificate recovery",
             )
 
     def use(self, nonce: bytes, now_ms: int) -> None:
         """Marks a nonce as used."""
         while self._used and (
-            len(self._used) >= MAX_USED or next(iter(self._used.values())) <= now_ms
+            len(self._used) >= MAX_USED_NONCES or next(iter(self._used.values())) <= now_ms
         ):
             self._used.popitem(last=False)
         self._used[nonce] = now_ms + self._life_ms

@@ -1,4 +1,4 @@
-"""Admits a child controller: one commit uses its token, creates its domain if that is new, and trusts its keys."""
+"""Admits child controllers. A single commit redeems the token, creates the domain if needed, and trusts its keys."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
-from controller.features.enrollment.renewal import key_in
+from controller.features.enrollment.renewal import parse_csr_key
 from controller.features.enrollment.replacement import draft_replacement, report_losses
 from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
@@ -47,7 +47,7 @@ _KIND = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
 
 
 class ChildAdmission:
-    """Admits children at one replica."""
+    """Handles join requests from child controllers."""
 
     def __init__(
         self,
@@ -65,22 +65,23 @@ class ChildAdmission:
     async def admit(
         self, request: join_pb2.JoinControllerRequest, source: str
     ) -> join_pb2.JoinControllerResponse:
-        """Returns what the child needs to start.
+        """Admits a child controller and returns a signed grant with its CA certificate and trust anchors.
 
-        Raises `EnrollmentRejected`, `InRecoveryMode`, `InvalidField` and journal errors.
+        Raises `EnrollmentRejected`, `InRecoveryMode`, `InvalidField` or a journal error if the child cannot be
+        admitted.
         """
-        presented, key = tokens.parse_token(request.token), key_in(request.request)
+        token, key = tokens.parse_token(request.token), parse_csr_key(request.request)
         check_public_key("signing_key", request.signing_key)
         key_hash = hashlib.sha256(public_key_hash(key) + request.signing_key).digest()
 
         journal = self._replica.journal()
-        # Before the directory is read for a stranger.
-        spec = self._read_token(self._replica.state, presented).spec
+        # Authenticate the token first, so that an unauthenticated client cannot trigger the reads below.
+        spec = self._read_token(self._replica.state, token).spec
         replacement = await report_losses(self._replica, spec.name) if spec.replace else None
         config = self._replica.config
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
         bundle = self._authenticator.trust_bundle()
-        grant_with = partial(
+        build_grant = partial(
             join_pb2.ChildGrant,
             parent=config.controller.id,
             parent_addresses=(await ReplicaDirectory(self._replica).addresses()).controllers,
@@ -88,90 +89,100 @@ class ChildAdmission:
             root_key=bytes.fromhex(config.trust.root_public_key),
             root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),
             backup_key=config.backup.encrypt_to,
-            roots=[to_der(each) for each in self._authenticator.credentials.current.roots],
+            roots=[to_der(root) for root in self._authenticator.credentials.current.roots],
             successions=bundle.successions if bundle is not None else (),
         )
 
         def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:
             recovery.require_not_recovering(proposal.state, proposal.identity, "admit controllers")
-            record, is_repeat = tokens.redeem(
-                self._read_token(proposal, presented), presented, key_hash, proposal.wall_ms
+            record, is_retry = tokens.redeem(
+                self._read_token(proposal, token), token, key_hash, proposal.wall_ms
             )
-            if is_repeat:
+            if is_retry:
                 self._check_is_child(record, request.signing_key)
             else:
-                self._use_token(proposal, presented, record, key, request.signing_key, source)
+                self._use_token(proposal, token, record, key, request.signing_key, source)
             if replacement is not None:
                 subject = f"controllers/{controller_id_for_domain(spec.name)}"
-                granted = KEY_GRANT.require(proposal, spec.name, subject)
-                replacement.incarnation = granted.first_incarnation
-            # Signed before the commit, so that a failure does not use the token up.
-            authority = self._issuer.authority()
-            chain = [record.certificate, *map(to_der, authority.certificates)]
-            grant = grant_with(certificates=chain, replacement=replacement)
-            return self._issuer.signed(sign_grant, grant, authority.key)
+                key_grant = KEY_GRANT.require(proposal, spec.name, subject)
+                replacement.incarnation = key_grant.first_incarnation
+            # Sign before committing, so that a signing failure does not consume the token.
+            ca = self._issuer.authority()
+            chain = [record.certificate, *map(to_der, ca.certificates)]
+            grant = build_grant(certificates=chain, replacement=replacement)
+            return self._issuer.signed(sign_grant, grant, ca.key)
 
         return (await self._issuer.submit(journal.submit, decide)).value
 
     def is_in_sync(self, token: str) -> bool:
-        """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
+        """Returns whether the child that joined with `token` has caught up in its current sync session.
+
+        Raises `EnrollmentRejected` if the token is invalid, or `JournalClosed` on a standby.
+        """
         self._replica.require_leader()  # Only the leader has sessions.
         record = self._read_token(self._replica.state, tokens.parse_token(token))
         driver = self._links.syncing().get(controller_id_for_domain(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
 
-    def _read_token(self, facts: Facts, presented: tokens.PresentedToken) -> tokens.Record:
-        """Returns the decrypted record of a child's token. Raises `EnrollmentRejected`."""
-        stored = tokens.authenticate_token(facts, presented, self._own_domain, _KIND)
-        record = decrypt_record(stored, self._replica.signer)
+    def _read_token(self, facts: Facts, token: tokens.PresentedToken) -> tokens.Record:
+        """Authenticates a child's token and returns its decrypted record. Raises `EnrollmentRejected` on failure."""
+        encrypted_record = tokens.authenticate_token(facts, token, self._own_domain, _KIND)
+        record = decrypt_record(encrypted_record, self._replica.signer)
         if record is None:
             raise EnrollmentRejected(
                 "JOIN_TOKEN_REVOKED",
-                "the token was created with a signing key that this controller no longer has; ask for another",
-                subject=resource_name(presented.domain, presented.subject),
+                "the token was created with a signing key that this controller no longer has; create "
+                "a new token",
+                subject=resource_name(token.domain, token.subject),
             )
         return record
 
     def _check_is_child(self, record: tokens.Record, signing_key: bytes) -> None:
-        """Raises `EnrollmentRejected` if the domain of a used token is gone, or its key is revoked."""
+        """Raises `EnrollmentRejected` if the child that used a token has since been removed or had its key revoked."""
         state, domain = self._replica.state, record.used_by
         if domain not in child_controllers(self._replica.config, state).values():
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
-                f"the token has created domain {domain}, which is retired or deleted now",
+                f"the token was already used to create domain {domain}, which has since been retired "
+                "or deleted",
                 domain=domain,
             )
         controller = controller_id_for_domain(domain)
         if state.keys.is_revoked(controller, domain, compute_key_id(signing_key), state.authority):
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
-                f"the token has admitted {controller}, which was revoked or replaced since",
+                f"the token was already used by {controller}, which has since been revoked or replaced",
                 domain=domain,
             )
 
     def _use_token(
         self,
         proposal: Proposal,
-        presented: tokens.PresentedToken,
+        token: tokens.PresentedToken,
         record: tokens.Record,
         key: object,
         signing_key: bytes,
         source: str,
     ) -> None:
-        """Drafts the use of the token, the child's facts and the audit entry. Raises `EnrollmentRejected`."""
+        """Adds the redeemed token, the child's records and an audit entry to the proposal.
+
+        Raises `EnrollmentRejected` if the domain cannot be created or replaced.
+        """
         spec, domain, issuer = record.spec, record.spec.name, self._issuer
-        controller, principal = controller_id_for_domain(domain), f"token:{presented.id}"
-        certificate = issuer.signed(_issue_child, issuer, issuer.authority(), key, domain)
+        controller, principal = controller_id_for_domain(domain), f"token:{token.id}"
+        certificate = issuer.signed(_issue_child_ca, issuer, issuer.authority(), key, domain)
         record.certificate = to_der(certificate)
-        stored = encrypt_record(record, self._replica.signer)
-        proposal.write(self._own_domain, presented.subject, JOIN_TOKEN, stored, principal=principal)
+        encrypted_record = encrypt_record(record, self._replica.signer)
+        proposal.write(
+            self._own_domain, token.subject, JOIN_TOKEN, encrypted_record, principal=principal
+        )
         if spec.replace:
             draft_replacement(
                 proposal,
                 domain,
                 signing_key,
                 certificate,
-                token_id=presented.id,
+                token_id=token.id,
                 reason=spec.reason,
             )
         else:
@@ -194,7 +205,7 @@ class ChildAdmission:
     def _declare(
         self, proposal: Proposal, record: tokens.Record, signing_key: bytes, principal: str
     ) -> None:
-        """Drafts the new domain. Raises `EnrollmentRejected` if its id is taken."""
+        """Adds the new domain to the proposal. Raises `EnrollmentRejected` if its ID is already in use."""
         state, domain = proposal.state, record.spec.name
         reason = id_conflict_reason(
             state, domain, controller_id_for_domain(domain), self._own_domain
@@ -202,8 +213,8 @@ class ChildAdmission:
         if reason or proposal.siblings(authority_key(domain)):
             raise EnrollmentRejected(
                 "ENROLLMENT_NAME_TAKEN",
-                f"{reason or f'domain {domain} is being created'}; ask for a token with another id, or for a "
-                "replacement token (--replace) if this host rebuilds that domain",
+                f"{reason or f'domain {domain} is being created'}; create a token with a different "
+                "ID, or a replacement token (--replace) if this host is rebuilding that domain",
                 domain=domain,
             )
         declaration = build_child_declaration(
@@ -218,32 +229,36 @@ class ChildAdmission:
         declare_child(write, declaration, [record.certificate], term, proposal.wall_ms)
 
 
-def _issue_child(
-    issuer: Issuer, authority: Authority, key: object, domain: str
+def _issue_child_ca(
+    issuer: Issuer, parent_ca: Authority, key: object, domain: str
 ) -> x509.Certificate:
-    """Issues the authority of a domain directly below the issuer's. Raises `CaUnavailable`."""
+    """Issues the CA certificate for a child domain. Raises `CaUnavailable` if the parent CA cannot issue it."""
     try:
-        return authority.issue_authority(key, domain, issuer.now())
+        return parent_ca.issue_authority(key, domain, issuer.now())
     except (CertificateRefused, NameInvalid) as error:
-        raise _cannot_delegate(issuer, domain, error) from error
+        raise _delegation_error(issuer, domain, error) from error
 
 
 def check_can_delegate(issuer: Issuer, domain: str) -> None:
-    """Raises `CaUnavailable` if a child's certificates would be invalid, such as with too long a chain."""
-    key, above, now = new_tls_key(), issuer.authority().certificates, issuer.now()
-    # Another key signs this trial, so that it needs no PKCS#11 token.
-    child = Authority(
-        key, (_issue_child(issuer, Authority(key, above), key.public_key(), domain), *above)
+    """Raises `CaUnavailable` if a child's certificates would be invalid, for example because the chain is too long."""
+    key, parent_chain, now = new_tls_key(), issuer.authority().certificates, issuer.now()
+    # Sign the test certificate with a throwaway key, so that the PKCS#11 token is not needed.
+    child_ca = Authority(
+        key,
+        (
+            _issue_child_ca(issuer, Authority(key, parent_chain), key.public_key(), domain),
+            *parent_chain,
+        ),
     )
     try:
-        child.issue(key.public_key(), Kind.CONTROLLER, controller_id_for_domain(domain), now)
-        check_constraints(child.certificates, now)
+        child_ca.issue(key.public_key(), Kind.CONTROLLER, controller_id_for_domain(domain), now)
+        check_constraints(child_ca.certificates, now)
     except TrustError as error:
-        raise _cannot_delegate(issuer, domain, error) from error
+        raise _delegation_error(issuer, domain, error) from error
 
 
-def _cannot_delegate(issuer: Issuer, domain: str, error: TrustError) -> CaUnavailable:
+def _delegation_error(issuer: Issuer, domain: str, error: TrustError) -> CaUnavailable:
     return CaUnavailable(
-        f"the authority of {issuer.own_domain} cannot issue one for {domain}: {error}",
+        f"the CA of {issuer.own_domain} cannot issue a CA certificate for {domain}: {error}",
         domain=issuer.own_domain,
     )

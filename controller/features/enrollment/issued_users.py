@@ -1,4 +1,8 @@
-"""Audits the certificates of `souverix-controller issue-user`. That command cannot write the log, and leaves a file."""
+"""Audits certificates issued offline by `souverix-controller issue-user`.
+
+That command cannot write to the event log, so it leaves each certificate in the data directory for the leader to
+record.
+"""
 
 from __future__ import annotations
 
@@ -19,26 +23,29 @@ from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import write_file
 from souverix.v1 import audit_pb2
 
-#: Seconds between two looks for such files.
+#: Interval between scans of the data directory, in seconds.
 POLL_INTERVAL_S = 5.0
 
 _PATTERN = "issued-user-*.pem"
 
 
-def leave_for_audit(data_dir: Path, certificate: x509.Certificate) -> None:
-    """Stores a certificate where its replica finds it. Raises `FilesUnusable`."""
+def queue_for_audit(data_dir: Path, certificate: x509.Certificate) -> None:
+    """Saves a certificate for the replica to audit. Raises `FilesUnusable` if the file cannot be written."""
     path = data_dir / _PATTERN.replace("*", fingerprint(certificate))
     write_file(path, to_pem([certificate]), private=False)
 
 
 class IssuedUserAudit:
-    """Runs on the leader. A crash between the entry and the removal of its file repeats the entry."""
+    """Records offline-issued user certificates in the audit log. Runs on the leader.
+
+    An entry is duplicated if the process crashes after writing it but before deleting the file.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._controller = replica.config.controller
 
     async def run(self, journal: Journal) -> None:
-        """Writes an audit entry for each file, until cancelled."""
+        """Audits and then deletes each certificate file, until cancelled."""
         data_dir, domain = self._controller.data_dir, self._controller.domain
         while True:
             for path in sorted(data_dir.glob(_PATTERN)):
@@ -54,7 +61,7 @@ class IssuedUserAudit:
             principal=f"controller:{self._controller.id}",
             action="certificate.issued",
             resource=f"domains/{identity.domain}/users/{identity.name}",
-            source=f"souverix-controller issue-user at replica {self._controller.replica}",
+            source=f"souverix-controller issue-user on replica {self._controller.replica}",
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details={
                 "bearer": identity.principal,

@@ -1,6 +1,6 @@
-"""JoinService: calls of machines without a valid certificate, at the enrollment listener.
+"""JoinService: the RPCs on the enrollment listener, for clients that do not have a valid certificate.
 
-`controller/fleet/enrollment` decides about enrollment; `controller/pki/issuing.py` issues certificates.
+The admission rules are in `controller/fleet/enrollment`, and certificates are issued by `controller/pki/issuing.py`.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from controller.auth.bound_keys import KeyNotBound
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
-from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
+from controller.features.enrollment.attempts import RANDOM_BYTES, AttemptLimiter, NonceIssuer
 from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.pinned_key import check_pinned_key
 from controller.features.enrollment.postponing import check_can_create_nodes
-from controller.features.enrollment.renewal import Renewals, key_in
+from controller.features.enrollment.renewal import CertificateRenewals, parse_csr_key
 from controller.features.enrollment.replicas import ReplicaAdmission
-from controller.features.enrollment.token_validity import check_not_lapsed
+from controller.features.enrollment.token_validity import check_token_not_invalidated
 from controller.features.enrollment.tpms import TpmEnrollments
 from controller.features.enrollment.users import UserAdmission
-from controller.features.enrollment.wiping import Wipes
+from controller.features.enrollment.wiping import WipeHandler
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import (
@@ -64,25 +64,25 @@ from souverix.trust.keys import public_key_hash
 from souverix.trust.renewal import NONCE_BYTES
 from souverix.v1 import audit_pb2
 
-#: Failed attempts allowed per caller: at once, and then per second. The secrets have 256 bits and cannot be
-#: guessed; the limit bounds work and noise.
+#: Burst size and rate of failed attempts allowed per host. The 256-bit secrets cannot be guessed, so the limit only
+#: reduces load and log noise.
 FAILURES_BURST = 10
 FAILURES_PER_S = 0.2
 
-#: Time after which a machine that waits for approval should ask again, in seconds.
+#: Polling interval for machines that are awaiting approval, in seconds.
 PENDING_RETRY_S = 5
 
 
 class JoinService(ServicePart):
-    """The service of one replica."""
+    """Implements the JoinService RPCs."""
 
     def __init__(
         self,
         replica: Replica,
         issuer: Issuer,
         authenticator: CertificateAuthenticator,
-        renewals: Renewals,
-        waiting: Callable[[], EnrollmentIndex],
+        renewals: CertificateRenewals,
+        get_enrollment_index: Callable[[], EnrollmentIndex],
         children: ChildAdmission,
         users: UserAdmission,
         replicas: ReplicaAdmission,
@@ -96,22 +96,24 @@ class JoinService(ServicePart):
         self._renewals = renewals
         self._issuer = issuer
         self._authenticator = authenticator
-        self._open_counts = waiting
-        self._failures = Attempts(FAILURES_PER_S, FAILURES_BURST)
-        self._nonces = Nonces(os.urandom(NONCE_BYTES))
-        self._wipes = Wipes(replica, authenticator)
+        self._open_counts = get_enrollment_index
+        self._failures = AttemptLimiter(FAILURES_PER_S, FAILURES_BURST)
+        self._nonces = NonceIssuer(os.urandom(NONCE_BYTES))
+        self._wipes = WipeHandler(replica, authenticator)
 
     async def get_trust_anchors(
         self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
     ) -> join_pb2.GetTrustAnchorsResponse:
-        """Returns the certificate chain and the roots, which are public."""
-        presented, bundle = (
+        """Returns the controller's certificate chain and root certificates, which are public."""
+        credentials, bundle = (
             self._authenticator.credentials.current,
             self._authenticator.trust_bundle(),
         )
         return join_pb2.GetTrustAnchorsResponse(
-            certificates=[to_der(c) for c in presented.certificates if c not in presented.roots],
-            roots=[to_der(c) for c in presented.roots],
+            certificates=[
+                to_der(cert) for cert in credentials.certificates if cert not in credentials.roots
+            ],
+            roots=[to_der(cert) for cert in credentials.roots],
             successions=bundle.successions if bundle is not None else (),
             moves=self._authenticator.former_domains.notices,
         )
@@ -119,14 +121,14 @@ class JoinService(ServicePart):
     async def enroll(
         self, request: join_pb2.EnrollRequest, caller: Caller
     ) -> join_pb2.EnrollResponse:
-        """Enrolls a machine, or puts it into the queue for approval."""
+        """Enrolls a machine with a join token, or queues it for approval."""
         with self._attempt(caller):
-            check_not_lapsed(self._replica, request.token)
-            presented = tokens.parse_token(request.token)
+            check_token_not_invalidated(self._replica, request.token)
+            token = tokens.parse_token(request.token)
             node = check_id(request.node, "node")
-            key = key_in(request.request)
+            key = parse_csr_key(request.request)
             newcomer = TokenApplicant(
-                node, presented, public_key_hash(key), caller.source, request.is_relay
+                node, token, public_key_hash(key), caller.source, request.is_relay
             )
             journal = self._replica.journal()
             committed = await self._issuer.submit(
@@ -154,31 +156,31 @@ class JoinService(ServicePart):
     async def enroll_by_tpm(
         self, request: join_pb2.EnrollByTpmRequest, caller: Caller
     ) -> join_pb2.EnrollByTpmResponse:
-        """Binds a node to the keys in its TPM, or puts the TPM into the queue for approval."""
+        """Binds a node to the keys in its TPM, or queues the TPM for approval."""
         with self._attempt(caller):
             return await self._tpms.enroll(request, caller.source)
 
     async def join_controller(
         self, request: join_pb2.JoinControllerRequest, caller: Caller
     ) -> join_pb2.JoinControllerResponse:
-        """Makes a controller a child of this one."""
+        """Admits a child controller."""
         with self._attempt(caller):
-            check_not_lapsed(self._replica, request.token)
+            check_token_not_invalidated(self._replica, request.token)
             return await self._children.admit(request, caller.source)
 
     async def get_child_link(
         self, request: join_pb2.GetChildLinkRequest, caller: Caller
     ) -> join_pb2.GetChildLinkResponse:
-        """Tells a new child whether it is in sync."""
+        """Reports whether a newly joined child has finished its initial sync."""
         with self._attempt(caller):
             return join_pb2.GetChildLinkResponse(in_sync=self._children.is_in_sync(request.token))
 
     async def join_replica(
         self, request: join_pb2.JoinReplicaRequest, caller: Caller
     ) -> AsyncIterator[join_pb2.JoinReplicaResponse]:
-        """Makes a host a replica of this controller."""
+        """Admits a new replica of this controller and streams its initial data."""
         with self._attempt(caller):
-            check_not_lapsed(self._replica, request.token)
+            check_token_not_invalidated(self._replica, request.token)
             async with contextlib.aclosing(self._replicas.admit(request, caller.source)) as replies:
                 async for reply in replies:
                     yield reply
@@ -186,16 +188,17 @@ class JoinService(ServicePart):
     async def join_user(
         self, request: join_pb2.JoinUserRequest, caller: Caller
     ) -> join_pb2.JoinUserResponse:
-        """Gives a person a certificate."""
+        """Issues a user certificate in exchange for a join token."""
         with self._attempt(caller):
-            check_not_lapsed(self._replica, request.token)
+            check_token_not_invalidated(self._replica, request.token)
             return join_pb2.JoinUserResponse(issued=await self._users.admit(request, caller.source))
 
     async def begin_recovery(
         self, request: join_pb2.BeginRecoveryRequest, caller: Caller
     ) -> join_pb2.BeginRecoveryResponse:
-        """Returns a nonce for the recovery of a certificate."""
-        self._replica.require_leader()  # Only the elected leader can use the nonce.
+        """Returns a nonce for certificate recovery."""
+        # The nonce is valid only in this process, which must be the leader.
+        self._replica.require_leader()
         random_bytes = os.urandom(RANDOM_BYTES)
         return join_pb2.BeginRecoveryResponse(
             nonce=self._nonces.issue(random_bytes, wall_clock_ms())
@@ -204,28 +207,31 @@ class JoinService(ServicePart):
     async def recover_certificate(
         self, request: join_pb2.RecoverCertificateRequest, caller: Caller
     ) -> join_pb2.RecoverCertificateResponse:
-        """Renews a certificate that is refused at the other listener. Raises `EnrollmentRejected` if it expired too long
-        ago.
+        """Replaces a certificate that has expired or whose CA has been withdrawn.
+
+        Raises `EnrollmentRejected` if the recovery window has passed.
         """
         with self._attempt(caller):
             self._nonces.check(request.nonce, wall_clock_ms())
             self._nonces.use(request.nonce, wall_clock_ms())
-            withdrawn = self._authenticator.withdrawn_issuer(request.certificate)
+            withdrawn_ca = self._authenticator.withdrawn_issuer(request.certificate)
             try:
                 client = self._authenticator.of_presented(
-                    request.certificate, self._issuer.recovery, withdrawn and withdrawn.certificate
+                    request.certificate,
+                    self._issuer.recovery,
+                    withdrawn_ca and withdrawn_ca.certificate,
                 )
             except ClientRejected as error:
                 if error.reason != Reason.EXPIRED.value:
                     raise
                 raise EnrollmentRejected(
                     "RECOVERY_TOO_LATE",
-                    f"{error}; a certificate is recovered within {self._issuer.recovery.days} days of its end, so have "
-                    "a token made and enroll anew",
+                    f"certificates can only be recovered within {self._issuer.recovery.days} days of "
+                    f"expiry, so enroll this machine again with a new join token ({error})",
                 ) from error
-            if withdrawn is not None:
+            if withdrawn_ca is not None:
                 check_pinned_key(
-                    self._replica, client, request, withdrawn, self._authenticator.former_domains
+                    self._replica, client, request, withdrawn_ca, self._authenticator.former_domains
                 )
             issued = await self._renewals.issue(
                 client,
@@ -240,14 +246,14 @@ class JoinService(ServicePart):
     async def get_wipe_order(
         self, request: join_pb2.GetWipeOrderRequest, caller: Caller
     ) -> join_pb2.GetWipeOrderResponse:
-        """Tells a node whether it must wipe itself."""
+        """Returns the pending wipe order for a decommissioned node."""
         with self._attempt(caller):
             return join_pb2.GetWipeOrderResponse(order=self._wipes.order(request.certificate))
 
     async def confirm_wipe(
         self, request: join_pb2.ConfirmWipeRequest, caller: Caller
     ) -> join_pb2.ConfirmWipeResponse:
-        """Takes the confirmation of a wipe."""
+        """Records a node's confirmation that it has wiped itself."""
         with self._attempt(caller):
             await self._wipes.confirm(request, caller.source)
             return join_pb2.ConfirmWipeResponse()
@@ -255,30 +261,32 @@ class JoinService(ServicePart):
     def _admit(
         self, proposal: Proposal, newcomer: TokenApplicant, key: EllipticCurvePublicKey
     ) -> EnrollmentDecision:
-        """Decides about an enrollment, and writes token, enrollment, node and audit entries in one commit."""
+        """Decides an enrollment, and writes the token, enrollment, node and audit entries in a single commit."""
 
-        def certificate(kind: Kind) -> bytes:
+        def issue_certificate(kind: Kind) -> bytes:
             leaf = self._issuer.issue(key, kind, newcomer.node)
-            # Check the new certificate now, so that no machine gets one that is refused later. The same commit releases
-            # the node's TPM.
+            # Validate the new certificate so that the machine never receives one that would be rejected. Ignore the
+            # node's TPM binding, which this commit releases.
             with contextlib.suppress(KeyNotBound):
                 self._authenticator.of_presented(to_der(leaf))
             return to_der(leaf)
 
         domain, now_ms = self._own_domain, proposal.wall_ms
-        pending = self._open_counts().pending(domain, now_ms)
+        pending_count = self._open_counts().pending(domain, now_ms)
         is_open = self._replica.config.agents.enrollment == "open"
-        outcome = admit(proposal, newcomer, domain, now_ms, pending, certificate, is_open=is_open)
-        is_for_any = outcome.token is not None and not outcome.token.spec.node
-        if is_for_any and self._open_counts().is_listed(domain, newcomer.node):
+        outcome = admit(
+            proposal, newcomer, domain, now_ms, pending_count, issue_certificate, is_open=is_open
+        )
+        is_generic_token = outcome.token is not None and not outcome.token.spec.node
+        if is_generic_token and self._open_counts().is_listed(domain, newcomer.node):
             raise enrollments.name_taken_error(newcomer.node)
         if outcome.stage is EnrollmentStage.ISSUED and self._is_not_yet_valid(
             outcome.record.certificate
         ):
-            issued = enrollments.Record()
-            issued.CopyFrom(outcome.record)
-            issued.certificate = certificate(enrollments.KINDS[issued.kind])
-            outcome = outcome._replace(record=issued)
+            reissued_record = enrollments.Record()
+            reissued_record.CopyFrom(outcome.record)
+            reissued_record.certificate = issue_certificate(enrollments.KINDS[reissued_record.kind])
+            outcome = outcome._replace(record=reissued_record)
         principal = f"token:{newcomer.token.id}"
         if outcome.token is not None:
             proposal.write(
@@ -289,7 +297,7 @@ class JoinService(ServicePart):
             proposal.write(
                 domain, newcomer.subject, ENROLLMENT, outcome.record, principal=principal
             )
-            write_audit(proposal, _audit_of(newcomer, outcome), domain=domain)
+            write_audit(proposal, _build_audit_record(newcomer, outcome), domain=domain)
             if outcome.record.certificate:
                 _release_tpm(proposal, newcomer, parse_der(outcome.record.certificate))
                 self._ensure_node(proposal, newcomer, outcome.record)
@@ -322,29 +330,30 @@ class JoinService(ServicePart):
         write_audit(proposal, entry, domain=domain, since=mark)
 
     def _is_not_yet_valid(self, certificate: bytes) -> bool:
-        """Tells whether a certificate is not valid yet, as the clock ran ahead: its machine cannot have used it."""
+        """Returns whether a certificate is not valid yet, which happens if it was issued while the clock was ahead."""
         return parse_der(certificate).not_valid_before_utc > self._issuer.now()
 
     def _check_not_expired(self, leaf: x509.Certificate, newcomer: TokenApplicant) -> None:
-        """Raises `EnrollmentRejected` if the certificate of a repeated enrollment has expired. No other is issued."""
+        """Raises `EnrollmentRejected` if a retried enrollment's certificate has expired. Retries never renew it."""
         try:
             check_time(leaf, self._issuer.now())
         except CertificateRefused as error:
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
-                f"the token has admitted {newcomer.node} before, and of that: {error} (souverix-node recover)",
+                f"the token was already used to enroll {newcomer.node}, whose certificate must now be "
+                f"recovered with `souverix-node recover`: {error}",
             ) from error
 
     @contextlib.contextmanager
     def _attempt(self, caller: Caller) -> Iterator[None]:
-        """Counts the failures of an unauthenticated caller. Refuses it for a while after too many."""
+        """Counts the block's failures against the client's host, and throttles hosts that fail too often."""
         host, now_s = caller.source.rpartition(":")[0], time.monotonic()
         wait_s = self._failures.wait_s(host, now_s)
         if wait_s > 0:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "ENROLLMENT_ATTEMPTS_EXCEEDED",
-                f"too many failed attempts from {host}; the next one is looked at in {wait_s:.0f} s",
+                f"too many failed attempts from {host}; retry in {wait_s:.0f}s",
                 retry_after_ms=int(wait_s * 1000) + 1,
             )
         try:
@@ -355,7 +364,7 @@ class JoinService(ServicePart):
 
 
 def _release_tpm(proposal: Proposal, newcomer: TokenApplicant, leaf: x509.Certificate) -> None:
-    """Ends the binding of a node that a token has admitted with a key in a file."""
+    """Releases the TPM binding of a node that has re-enrolled with a token and a file-based key."""
     subject, principal = f"nodes/{newcomer.node}", f"token:{newcomer.token.id}"
     home = find_node_home(proposal, subject, newcomer.token.domain)
     binding = None if home is None else TPM_BINDING.read(proposal, home.domain, subject)
@@ -376,7 +385,9 @@ def _release_tpm(proposal: Proposal, newcomer: TokenApplicant, leaf: x509.Certif
         write_audit(proposal, record, domain=home.domain)
 
 
-def _audit_of(newcomer: TokenApplicant, outcome: EnrollmentDecision) -> audit_pb2.AuditRecord:
+def _build_audit_record(
+    newcomer: TokenApplicant, outcome: EnrollmentDecision
+) -> audit_pb2.AuditRecord:
     details = {"token": newcomer.token.id, "key": newcomer.key_hash.hex()}
     if outcome.record.certificate:
         details["bearer"] = f"{enrollments.KINDS[outcome.record.kind]}:{newcomer.node}"

@@ -1,4 +1,4 @@
-"""The listener for machines without a valid certificate."""
+"""The enrollment listener, which serves clients that do not have a valid certificate."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from souverix.trust.files import ReloadedCredentials
 #: Maximum request size in bytes. A token, a certificate and a certificate request take a few kilobytes.
 MAX_MESSAGE_BYTES = 64 * 1024
 
-#: Maximum number of calls at once, from all callers; more are refused immediately. Each takes some
+#: Maximum number of concurrent RPCs across all clients; further RPCs are rejected immediately. An RPC takes a few
 #: milliseconds and one commit.
 MAX_CALLS = 64
 
-#: Maximum number of concurrent calls per connection.
+#: Maximum number of concurrent RPCs per connection.
 MAX_STREAMS_PER_CONNECTION = 8
 
-#: Idle time after which a connection is closed, in ms. A machine connects, asks and disconnects.
+#: Idle connection timeout. Enrollment connections are short-lived.
 MAX_IDLE_MS = 60_000
 
 
 class EnrollmentListener:
-    """Offers only JoinService and health, and asks for no client certificates."""
+    """A gRPC server for JoinService and health checks only. Does not request client certificates."""
 
     def __init__(
         self, replica: Replica, credentials: ReloadedCredentials, join: JoinService
@@ -38,7 +38,8 @@ class EnrollmentListener:
         self._address = replica.config.listen.enrollment_address
         self._credentials = credentials
         self.service = join
-        # It has its own limit for audited refusals, so that its callers cannot suppress those of the main listener.
+        # Use a separate rate limit for auditing rejections, so that unauthenticated clients cannot suppress the main
+        # listener's audit entries.
         interceptor = CallInterceptor(RejectionAudit(replica), replica.telemetry)
         self._server = grpc.aio.server(
             interceptors=[interceptor],

@@ -1,4 +1,4 @@
-"""Recovery of a certificate whose authority is withdrawn. It proves nothing; the agent's pinned key does."""
+"""Authenticates certificate recovery with the agent's pinned key when the certificate's CA has been withdrawn."""
 
 from __future__ import annotations
 
@@ -22,35 +22,49 @@ def check_pinned_key(
     withdrawn: WithdrawnCa,
     former_domains: FormerDomains,
 ) -> None:
-    """Raises `EnrollmentRejected` unless the pinned key of the machine that the certificate names has signed."""
+    """Raises `EnrollmentRejected` unless the recovery request is signed with the node's pinned key.
+
+    Args:
+        replica: Provides the pinned keys and revocations.
+        client: The identity claimed by the certificate, which is no longer trusted on its own.
+        request: The recovery request, including the agent's signature.
+        withdrawn: The CA that issued the certificate. If it was compromised, the key must have been pinned before the
+            compromise.
+        former_domains: The domain's identities and withdrawn CAs from before any domain moves.
+    """
     state, node = replica.state, client.identity.name
     subject = f"nodes/{node}"
     home = find_node_home(state, subject)
-    pinned = None if home is None else AGENT_KEY.read(state, home.domain, subject)
+    agent_key = None if home is None else AGENT_KEY.read(state, home.domain, subject)
     if (
         home is None
-        or pinned is None
-        or not pinned.public_key
+        or agent_key is None
+        or not agent_key.public_key
         or not exists(state, home.domain, subject)
     ):
-        raise _refused(node, "no key of it is pinned")
+        raise _recovery_error(node, "the node has no pinned key")
     message = pinned_key_message(request.nonce, request.request)
-    if not Ed25519Verifier().verify(pinned.public_key, message, request.agent_signature):
-        raise _refused(node, "its pinned key has not signed the request")
-    # Whoever has the authority's key can make a certificate of another kind, or one that no revocation names.
-    if pinned.certificate_identity not in former_domains.identities_of(client.identity):
-        raise _refused(node, f"its key was not pinned for {client.principal} of {client.domain}")
+    if not Ed25519Verifier().verify(agent_key.public_key, message, request.agent_signature):
+        raise _recovery_error(node, "the request is not signed with the node's pinned key")
+    # An attacker with the CA key could forge a certificate for a different identity type, or one that evades
+    # revocation.
+    if agent_key.certificate_identity not in former_domains.identities_of(client.identity):
+        raise _recovery_error(
+            node, f"the node's key was not pinned for {client.principal} in domain {client.domain}"
+        )
     if not is_bound_to_certificate(state, replica.revocations, home.domain, node):
-        raise _refused(node, "its key was pinned for a certificate that is revoked")
-    stolen_ms = withdrawn.first_theft_ms(former_domains.withdrawn_keys().values())
-    if stolen_ms is not None and not is_pinned_before(state, home.domain, node, stolen_ms):
-        raise _refused(node, "its key was pinned after the authority was stolen")
+        raise _recovery_error(node, "the node's key was pinned for a certificate that is revoked")
+    compromised_ms = withdrawn.first_theft_ms(former_domains.withdrawn_keys().values())
+    if compromised_ms is not None and not is_pinned_before(
+        state, home.domain, node, compromised_ms
+    ):
+        raise _recovery_error(node, "the node's key was pinned after the CA was compromised")
 
 
-def _refused(node: str, why: str) -> EnrollmentRejected:
+def _recovery_error(node: str, reason: str) -> EnrollmentRejected:
     return EnrollmentRejected(
         "RECOVERY_NEEDS_PINNED_KEY",
-        f"the authority of the certificate of {node} is withdrawn, and {why}; enroll it again "
-        f"(souverixctl create token --node {node})",
+        f"cannot recover the certificate of {node}: its CA has been withdrawn, and {reason}; enroll the "
+        f"node again (souverixctl create token --node {node})",
         subject=f"nodes/{node}",
     )

@@ -1,4 +1,4 @@
-"""Postpones enrollments while the controller lacks the authority for them. Machines retry on these errors."""
+"""Postpones enrollments, with a retryable error, while the controller does not have the authority to perform them."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from controller.sync.autonomy import is_autonomy_restricted
 def check_authority_known(replica: Replica) -> None:
     """Raises `ServiceError` until the controller has synced with its parent for the first time."""
     if not replica.state.authority.term_of(replica.config.controller.domain):
-        raise _postponed("this controller waits for its first contact with the parent")
+        raise _postponed_error("this controller has not synced with its parent yet")
 
 
 def check_can_create_nodes(replica: Replica) -> None:
     """Raises `ServiceError` if the controller needs its parent to create a node, and cannot reach it."""
     check_authority_known(replica)
     if is_autonomy_restricted(replica, OPERATE):
-        raise _postponed(
-            "this controller cannot reach its parent, and has no autonomy (can_operate_isolated) to create nodes"
+        raise _postponed_error(
+            "this controller cannot reach its parent, and is not allowed to create nodes while "
+            "disconnected (can_operate_isolated)"
         )
 
 
-def _postponed(cause: str) -> ServiceError:
+def _postponed_error(cause: str) -> ServiceError:
     return ServiceError(
         grpc.StatusCode.UNAVAILABLE,
         "ENROLLMENT_POSTPONED",
-        f"{cause}; nodes enroll when the link is up",
+        f"{cause}; enrollment will resume when the link is up",
     )

@@ -1,4 +1,4 @@
-"""RenewalService: machines renew a certificate that is still valid. `Renewals` also replaces expired ones."""
+"""RenewalService, which renews unexpired machine certificates, and the issuing logic shared with recovery."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
-from controller.features.enrollment.attempts import Attempts
+from controller.features.enrollment.attempts import AttemptLimiter
 from controller.fleet.attestation.bindings import (
     binding_if_active,
     encode_ec_point,
@@ -33,17 +33,17 @@ from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
 from souverix.trust.renewal import is_proven
 
-#: Certificates that one machine may get: at once, and then per second (one in ten minutes). On a bad link
-#: some answers may be lost. A machine that asks more often is faulty, and each certificate adds an audit
-#: entry.
+#: Burst size and rate (one per ten minutes) of certificates issued to one identity. The burst allows for responses lost
+#: on a poor link, and the rate keeps a faulty machine from flooding the audit log.
 ISSUES_BURST = 6
 ISSUES_PER_S = 1 / 600
-#: Short-lived certificates raise that rate, so that their regular renewals are never rejected.
+#: The rate is raised to at least this many certificates per lifetime, so that short-lived certificates can always be
+#: renewed.
 ISSUES_PER_LIFETIME = 3
 
 
-class Renewals:
-    """Issues replacement certificates: checks the proof of the old key, limits the rate, and writes the audit entry."""
+class CertificateRenewals:
+    """Issues replacement certificates, with proof of possession of the old key, rate limiting and auditing."""
 
     def __init__(
         self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator
@@ -52,19 +52,20 @@ class Renewals:
         self._issuer = issuer
         self._authenticator = authenticator
         regular_per_s = ISSUES_PER_LIFETIME / issuer.machine_life.total_seconds()
-        self._issues = Attempts(max(ISSUES_PER_S, regular_per_s), ISSUES_BURST)
+        self._issues = AttemptLimiter(max(ISSUES_PER_S, regular_per_s), ISSUES_BURST)
 
     def check_due(self, client: ClientIdentity) -> None:
-        """Raises `EnrollmentRejected` if a certificate is too young to be renewed.
+        """Raises `EnrollmentRejected` if it is too early to renew a certificate.
 
-        A certificate lists only its last predecessors. So quick renewals would shake off a revocation.
+        A certificate lists only its most recent predecessors, so rapid renewals could be used to escape a revocation.
         """
         certificate = parse_pem(client.leaf)[0]
-        due = renewal_time(certificate, RENEWABLE_AT)
-        if self._issuer.now() < due and not self._issuer.has_replaced(certificate):
+        renewable_at = renewal_time(certificate, RENEWABLE_AT)
+        if self._issuer.now() < renewable_at and not self._issuer.has_replaced(certificate):
             raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
-                f"the certificate of {client.identity.principal} may be renewed from {due:%Y-%m-%dT%H:%M:%SZ} on",
+                f"the certificate of {client.identity.principal} cannot be renewed before "
+                f"{renewable_at:%Y-%m-%dT%H:%M:%SZ}",
             )
 
     async def issue(
@@ -75,57 +76,72 @@ class Renewals:
         signature: bytes,
         action: str,
         caller: Caller,
-        user_life: timedelta | None = None,
+        user_lifetime: timedelta | None = None,
     ) -> join_pb2.IssuedCertificate:
-        """Returns a certificate for the same identity and the key in the request. Audits it as `action`.
+        """Issues a replacement certificate for the same identity.
 
-        `user_life` is the lifetime for a user. Without it, only machines get a certificate.
-        Raises `EnrollmentRejected`, `ClientRejected`, `AuthorityNotHeld`, and the errors of the journal.
+        Args:
+            client: The identity and certificate being renewed.
+            nonce: The recovery nonce, or empty for a regular renewal.
+            request: The certificate signing request (CSR) for the new key.
+            signature: The current key's signature over `nonce` and `request`.
+            action: The action to record in the audit log.
+            caller: The sender of the RPC, which may be a relay.
+            user_life: The lifetime of a user certificate. If None, only nodes and relays are accepted.
+
+        Raises:
+            EnrollmentRejected: If the proof is invalid, or the renewal is not allowed or is rate-limited.
+            ClientRejected: If the new certificate would not be accepted.
+            CaUnavailable: If the CA cannot be used.
+            JournalError: If the audit entry cannot be written.
         """
         identity, own_domain = client.identity, self._issuer.own_domain
         if identity.domain != own_domain:
-            # Certificates of domains below are known here, too. Issued here, they would be valid in a
-            # larger scope.
+            # This controller also accepts certificates from downstream domains, but reissuing them with its own CA
+            # would widen their scope.
             raise EnrollmentRejected(
                 "RENEWAL_WRONG_DOMAIN",
-                f"the certificate of {identity.principal} is of domain {identity.domain}, and this is the controller "
-                f"of {own_domain}; ask that domain's",
+                f"the certificate of {identity.principal} was issued by domain {identity.domain}, but "
+                f"this controller serves {own_domain}; renew it with the issuing domain's controller",
                 domain=own_domain,
             )
-        if user_life is None and identity.kind not in (Kind.NODE, Kind.RELAY):
+        if user_lifetime is None and identity.kind not in (Kind.NODE, Kind.RELAY):
             raise EnrollmentRejected(
                 "RENEWAL_NOT_A_MACHINE",
-                f"{identity.principal} is no machine; users renew with `souverixctl auth renew`",
+                f"{identity.principal} is not a node or relay; renew user certificates with "
+                "`souverixctl auth renew`",
             )
-        current = parse_pem(client.leaf)[0]
-        if not is_proven(current, nonce, request, signature):
+        current_certificate = parse_pem(client.leaf)[0]
+        if not is_proven(current_certificate, nonce, request, signature):
             raise EnrollmentRejected(
                 "RENEWAL_PROOF_INVALID",
-                f"the signature is not by the key of the certificate of {identity.principal}",
+                f"the renewal request for {identity.principal} is not signed with the current "
+                "certificate's key",
             )
-        key = key_in(request)
+        key = parse_csr_key(request)
 
-        def check() -> None:
+        def check_allowed() -> None:
             if identity.kind is not Kind.USER:
                 check_not_superseded(self._replica.state, client)
                 self._check_keeps_bound_key(client, key)
             self._check_rate(identity.principal)
 
-        check()
-        leaf = await self._issuer.renew(key, current, user_life)
-        check()  # Other calls went on while a PKCS#11 token signed.
+        check_allowed()
+        leaf = await self._issuer.renew(key, current_certificate, user_lifetime)
+        check_allowed()  # Check again, because other RPCs may have run while a PKCS#11 token was signing.
         self._authenticator.of_presented(to_der(leaf))
         record = caller._replace(principal=identity.principal).audit_record(
             action,
             resource=f"domains/{identity.domain}/{identity.kind}s/{identity.name}",
             details={"fingerprint": fingerprint(leaf), "replaces": client.fingerprint},
         )
-        if identity.kind is Kind.USER:  # Machines renew often, and `details` has the same.
+        # Omitted for machines, which renew often; `details` has the same information.
+        if identity.kind is Kind.USER:
             record.changes.add(
                 field="fingerprint", old_value=client.fingerprint, new_value=fingerprint(leaf)
             )
         journal = self._replica.journal()
-        # Count before waiting for the commit, so that parallel calls cannot exceed the rate.
+        # Count the certificate before awaiting the commit, so that concurrent RPCs cannot exceed the rate limit.
         self._issues.note(identity.principal, time.monotonic())
         await journal.submit(lambda proposal: write_audit(proposal, record, domain=identity.domain))
         return self._issuer.answer(leaf)
@@ -136,7 +152,7 @@ class Renewals:
         if binding is not None and encode_ec_point(key) != binding.tls_key:
             raise EnrollmentRejected(
                 "RENEWAL_KEY_NOT_BOUND",
-                f"the keys of {node} are in its TPM, so its certificate is renewed only for the same key",
+                f"node {node} is bound to a TPM, so its certificate can only be renewed for the same key",
                 subject=f"nodes/{node}",
             )
 
@@ -145,19 +161,20 @@ class Renewals:
         if wait_s > 0:
             raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
-                f"{principal} was issued {ISSUES_BURST} certificates in a row; the next one in {wait_s:.0f} s",
+                f"too many certificates issued to {principal} (burst limit {ISSUES_BURST}); retry in "
+                f"{wait_s:.0f}s",
             )
 
 
 class RenewalService(ServicePart):
-    """The service of one replica. Without an issuer it renews nothing."""
+    """Implements the RenewalService RPCs. All requests are rejected if `issuer` is None."""
 
     def __init__(
         self,
         own_domain: str,
         issuer: Issuer | None,
         authenticator: CertificateAuthenticator | None,
-        renewals: Renewals | None,
+        renewals: CertificateRenewals | None,
     ) -> None:
         self._own_domain = own_domain
         self._issuer = issuer
@@ -169,10 +186,10 @@ class RenewalService(ServicePart):
     ) -> renewal_pb2.RenewCertificateResponse:
         """Issues a certificate for the same identity and a new key.
 
-        Raises `EnrollmentRejected` if renewal is not due yet, and `ServiceError` if this controller holds no authority.
+        Raises `EnrollmentRejected` if renewal is not due yet, or `ServiceError` if this controller has no CA.
         """
         if self._issuer is None or self._authenticator is None or self._renewals is None:
-            raise no_authority(self._own_domain)
+            raise no_ca_error(self._own_domain)
         client = self._authenticator.of_presented(request.certificate)
         _check_requester(client, current_client())
         self._renewals.check_due(client)
@@ -188,33 +205,36 @@ class RenewalService(ServicePart):
 
 
 def check_not_superseded(facts: Facts, client: ClientIdentity) -> None:
-    """Raises `EnrollmentRejected` if the machine was replaced by a new enrollment but still has its key."""
+    """Raises `EnrollmentRejected` if the node has been re-enrolled since the client's certificate was issued."""
     identity = client.identity
-    last = read_issued_certificate(facts, identity.domain, identity.name)
-    if last and client.not_before < parse_der(last).not_valid_before_utc:
+    latest_certificate = read_issued_certificate(facts, identity.domain, identity.name)
+    if (
+        latest_certificate
+        and client.not_before < parse_der(latest_certificate).not_valid_before_utc
+    ):
         raise EnrollmentRejected(
             "RENEWAL_SUPERSEDED",
-            f"{identity.name} was enrolled anew after this certificate was made; if this is the right machine, "
-            "have a token made for it",
+            f"{identity.name} was re-enrolled after this certificate was issued; if this is the "
+            "correct machine, enroll it again with a new join token",
             subject=f"nodes/{identity.name}",
         )
 
 
-def no_authority(domain: str) -> ServiceError:
-    """Returns the error of a controller that cannot renew certificates."""
-    # UNIMPLEMENTED is not audited as a refusal. Where certificates are renewed by files, every
-    # machine makes this call, and the caller does nothing wrong.
+def no_ca_error(domain: str) -> ServiceError:
+    """Builds the error for a renewal request to a controller that has no CA."""
+    # Use UNIMPLEMENTED, which is not audited as a rejection: in a domain whose certificates are managed manually, every
+    # machine still makes this request.
     return ServiceError(
         grpc.StatusCode.UNIMPLEMENTED,
         "CA_UNAVAILABLE",
-        f"this controller holds no certificate authority of {domain}; renew by files "
-        "(souverixctl pki issue --replace), or configure [ca]",
+        f"this controller has no CA for domain {domain}; renew the certificate manually (souverixctl "
+        "pki issue --replace) or configure [ca]",
         {"domain": domain},
     )
 
 
-def key_in(request: bytes) -> EllipticCurvePublicKey:
-    """Returns the key in a certificate request. Raises `CertificateRequestRejected`."""
+def parse_csr_key(request: bytes) -> EllipticCurvePublicKey:
+    """Returns the public key from a CSR. Raises `CertificateRequestRejected` if the CSR is invalid."""
     try:
         return verify_csr(request)
     except CertificateRefused as error:
@@ -222,23 +242,23 @@ def key_in(request: bytes) -> EllipticCurvePublicKey:
 
 
 def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -> None:
-    """Raises `ClientRejected` unless the machine itself asks for the renewal, or a relay of its domain does."""
+    """Raises `ClientRejected` unless the requester is the certificate's owner or a relay in the same domain."""
     subject, requester_identity = (
         client.identity,
         requester.identity if requester is not None else None,
     )
-    relayed = requester_identity is not None and (
+    is_relayed = requester_identity is not None and (
         requester_identity.kind,
         requester_identity.domain,
     ) == (Kind.RELAY, subject.domain)
-    if requester_identity != subject and not relayed:
+    if requester_identity != subject and not is_relayed:
         requester_name = (
             requester_identity.principal
             if requester_identity is not None
-            else "somebody without a certificate"
+            else "a client without a certificate"
         )
         raise ClientRejected(
             grpc.StatusCode.PERMISSION_DENIED,
             "IDENTITY_MISMATCH",
-            f"{requester_name} asks for a certificate of {subject.principal}",
+            f"{requester_name} is not allowed to renew the certificate of {subject.principal}",
         )

@@ -1,8 +1,8 @@
 """Replaces the controller of a child domain that has lost its host and its backups.
 
-The domain and its controller keep their ids. One commit revokes the old signing keys and withdraws the old CAs, and
-trusts the new host's instead. Every event that reached this controller stays valid. The new host starts with an empty
-log under the next incarnation, and gets that history by ordinary sync.
+The domain and its controller keep their IDs. A single commit revokes the old signing keys, withdraws the old CAs, and
+trusts the new host's key and CA. Every event that reached this controller stays valid. The new host starts with an
+empty log under the next incarnation, and recovers that history through normal sync.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from souverix.trust.certificates import key_hash_of, to_der
 from souverix.trust.secret_values import domain_of
 from souverix.v1 import rotation_pb2
 
-#: Size limit of each list in the report, so that the answer stays below `souverix.join.child.MAX_ANSWER_BYTES`.
+#: Size limit for each list in the loss report, which keeps the response within the limit in `souverix.join.child`.
 MAX_LIST_BYTES = 8 * 1024
 
 
-def why_not_replaceable(state: FederationState, domain: str, parent: str) -> str:
-    """Returns why the controller of `parent` cannot replace that of `domain`, or an empty string if it can."""
+def find_replacement_blocker(state: FederationState, domain: str, parent: str) -> str:
+    """Returns the reason why `parent` cannot replace the controller of `domain`, or an empty string if it can."""
     table = state.authority
     record = table.record_of(domain)
     is_child = record is not None and record.parent == parent
     if is_child and domain in table.retired:
-        return f"domain {domain} is retired, and ids are never used again"
+        return f"domain {domain} is retired, and its ID cannot be reused"
     if record is None or not is_child or not is_known_domain(state, domain):
         return f"{parent} has no child domain {domain}"
     if record.controller != controller_id_for_domain(domain):
@@ -67,10 +67,13 @@ def draft_replacement(
     token_id: str,
     reason: str,
 ) -> None:
-    """Drafts the change to a new `signing_key` and `ca` for the controller of `domain`. Raises `EnrollmentRejected`."""
+    """Adds writes to the proposal that replace a child controller's keys with `signing_key` and `ca`.
+
+    Raises `EnrollmentRejected` if the controller of `domain` cannot be replaced, or has used either key before.
+    """
     state, controller = proposal.state, controller_id_for_domain(domain)
-    if why := why_not_replaceable(state, domain, proposal.identity.domain):
-        raise EnrollmentRejected("REPLACEMENT_REJECTED", why, domain=domain)
+    if blocker := find_replacement_blocker(state, domain, proposal.identity.domain):
+        raise EnrollmentRejected("REPLACEMENT_REJECTED", blocker, domain=domain)
     trust = read_domain_trust(proposal, domain) or DomainTrust.of(
         CertificateAuthority(domain=domain)
     )
@@ -78,64 +81,68 @@ def draft_replacement(
     if state.keys.knows(controller, compute_key_id(signing_key)) or key_hash_of(ca) in old_cas:
         raise EnrollmentRejected(
             "REPLACEMENT_REJECTED",
-            f"{controller} has used one of these keys before; join with an empty data directory, and with a new "
-            "--ca-key if you use one",
+            f"{controller} has used this signing key or CA key before; join with an empty data "
+            "directory, and with a new --ca-key if you use that flag",
             domain=domain,
         )
     streams = streams_in_subtree(state, controller, domain)
     positions = {stream: last_valid_position(state.streams[stream]) for stream in streams}
-    sealed = build_revocation(state, controller, domain, positions, reason)
-    grant = build_key_grant(state, controller, domain, signing_key, sealed.incarnation + 1)
+    revocation = build_revocation(state, controller, domain, positions, reason)
+    grant = build_key_grant(state, controller, domain, signing_key, revocation.incarnation + 1)
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))
     subject, principal = f"controllers/{controller}", f"token:{token_id}"
-    proposal.write(domain, subject, STREAM_SEALED, sealed, principal=principal)
+    proposal.write(domain, subject, STREAM_SEALED, revocation, principal=principal)
     proposal.write(domain, subject, KEY_GRANT, grant, principal=principal)
-    fact = _with_only(trust, ca, token_id, proposal.wall_ms)
-    proposal.write(*trust_key(domain), fact, principal=principal)
+    ca_record = _replace_cas(trust, ca, token_id, proposal.wall_ms)
+    proposal.write(*trust_key(domain), ca_record, principal=principal)
 
 
-def _with_only(
+def _replace_cas(
     trust: DomainTrust, ca: x509.Certificate, rotation_id: str, now_ms: int
 ) -> CertificateAuthority:
-    """Returns the domain's CAs as after a finished rotation to `ca`, which nodes and children know how to follow."""
-    fact = deepcopy(trust.fact)
-    fact.certificates[:] = [to_der(ca)]
+    """Builds a CA record that looks like a finished rotation to `ca`, which nodes and children already handle."""
+    ca_record = deepcopy(trust.fact)
+    ca_record.certificates[:] = [to_der(ca)]
     for certificate in trust.certificates:
         if not trust.is_withdrawn(certificate):
-            fact.withdrawn.add(certificate=to_der(certificate))
-    for each in fact.withdrawn:
-        if not each.HasField("withdraw_time"):
-            each.withdraw_time.FromMilliseconds(now_ms)
-    del fact.withdrawn[:-MAX_WITHDRAWN]
+            ca_record.withdrawn.add(certificate=to_der(certificate))
+    for withdrawal in ca_record.withdrawn:
+        if not withdrawal.HasField("withdraw_time"):
+            withdrawal.withdraw_time.FromMilliseconds(now_ms)
+    del ca_record.withdrawn[:-MAX_WITHDRAWN]
     finished = rotation_pb2.ROTATION_PHASE_FINISHED
-    fact.rotation.CopyFrom(rotation_pb2.RotationState(id=rotation_id, phase=finished, signed=True))
-    fact.rotation.start_time.FromMilliseconds(now_ms)
-    return fact
+    ca_record.rotation.CopyFrom(
+        rotation_pb2.RotationState(id=rotation_id, phase=finished, signed=True)
+    )
+    ca_record.rotation.start_time.FromMilliseconds(now_ms)
+    return ca_record
 
 
 async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
     """Lists the secrets and node certificates that depend on the private keys of the controller of `domain`."""
     state, report = replica.state, join_pb2.Replacement()
-    served = state.authority.domains_represented_by(controller_id_for_domain(domain))
-    for each in state.authority.subtree_of(domain):
-        for secret in secrets_in_domain(state, each):
-            if domain_of(secret.key) in served:
-                _add(report.lost_secrets, f"{secret.resource}: {secret.field}")
+    served_domains = state.authority.domains_represented_by(controller_id_for_domain(domain))
+    for subdomain in state.authority.subtree_of(domain):
+        for secret in secrets_in_domain(state, subdomain):
+            if domain_of(secret.key) in served_domains:
+                _append_within_limit(report.lost_secrets, f"{secret.resource}: {secret.field}")
         await asyncio.sleep(0)
-    for each in sorted(served):
-        for subject in sorted(state.subjects_of(each, "nodes")):
+    for served_domain in sorted(served_domains):
+        for subject in sorted(state.subjects_of(served_domain, "nodes")):
             await asyncio.sleep(0)
             facts, node = StateScan(state), subject.removeprefix("nodes/")
-            if not exists(facts, each, subject):
+            if not exists(facts, served_domain, subject):
                 continue
-            if is_bound_to_certificate(facts, replica.revocations, each, node):
-                _add(report.recoverable_nodes, node)
-            elif pinned_key(facts, each, node) or read_issued_certificate(facts, domain, node):
-                _add(report.nodes_to_enroll, node)
+            if is_bound_to_certificate(facts, replica.revocations, served_domain, node):
+                _append_within_limit(report.recoverable_nodes, node)
+            elif pinned_key(facts, served_domain, node) or read_issued_certificate(
+                facts, domain, node
+            ):
+                _append_within_limit(report.nodes_to_enroll, node)
     return report
 
 
-def _add(names: join_pb2.NameList, name: str) -> None:
+def _append_within_limit(names: join_pb2.NameList, name: str) -> None:
     is_complete = names.total == len(names.names)
     if is_complete and names.ByteSize() + len(name.encode()) <= MAX_LIST_BYTES:
         names.names.append(name)

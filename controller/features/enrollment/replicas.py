@@ -1,4 +1,4 @@
-"""Admits another replica of this controller: it gets a backup with all keys, and a place in the directory."""
+"""Admits a new replica by registering it in the replica directory and sending it a backup that includes all keys."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.eventlog.local_log import is_shared
 from controller.eventlog.membership import Membership
-from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.making import BackupBuilder, BackupSources
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
@@ -38,56 +38,60 @@ from souverix.settings.addresses import is_host, join_host_port
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import audit_pb2, enrollment_pb2, replica_pb2
 
-#: Most bytes of the backup in one message: within the limit of the enrollment listener.
+#: Maximum backup data per response, which must fit within the enrollment listener's message size limit.
 DATA_BYTES = 60 * 1024
 
-#: When a replica that must wait for another one should ask again.
+#: Retry delay for a replica that must wait for another replica to finish joining.
 RETRY_MS = 2_000
 
-#: A newcomer must read so many bytes per second, and may fall so many seconds behind that. Others wait for it.
+#: Minimum download rate for a joining replica, and how many seconds it may fall behind that rate. A slower replica
+#: would block others from joining.
 MIN_BYTES_PER_S = 256 * 1024
-PATIENCE_S = 30.0
+MAX_LAG_S = 30.0
 
 _KIND = enrollment_pb2.ENROLLMENT_KIND_REPLICA
 
 
-def shared_etcd_of(replica: Replica) -> EtcdReplicas:
-    """Returns the etcd that a further replica would use. Raises `WrongState` if there is none."""
+def require_shared_etcd(replica: Replica) -> EtcdReplicas:
+    """Returns the etcd cluster that the replicas share. Raises `WrongState` if the log store is not shareable."""
     etcd = ReplicaDirectory(replica).etcd
     if etcd is None or not is_shared(replica.config):
         raise WrongState(
-            f"only one replica can have the log of {replica.config.controller.id}: first run `souverix-controller "
-            "move-log` on its host",
+            f"the log store of {replica.config.controller.id} supports only one replica; run "
+            "`souverix-controller move-log` on its host first",
             domain=replica.config.controller.domain,
         )
     return etcd
 
 
-class _Turn:
-    """The turn of one newcomer. Only the time for which it keeps the leader waiting counts."""
+class _JoinSlot:
+    """A joining replica's exclusive slot, which expires if the leader spends too long waiting for the replica
+    to read.
+    """
 
     def __init__(self) -> None:
-        #: From this monotonic time on, another one may begin.
+        #: Monotonic time after which another replica may take over the slot.
         self.ends_s = math.inf
-        self._left_s = PATIENCE_S
+        self._left_s = MAX_LAG_S
 
     @contextmanager
     def waiting_for(self, size_bytes: int) -> Iterator[None]:
-        """The newcomer reads during the block. Raises `ServiceError` if its turn has ended."""
+        """Times the sending of `size_bytes` to the replica. Raises `ServiceError` if the slot expires meanwhile."""
         self.ends_s = time.monotonic() + self._left_s
         yield
-        if (left_s := self.ends_s - time.monotonic()) <= 0:
+        if (remaining_s := self.ends_s - time.monotonic()) <= 0:
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
                 "REPLICA_TOO_SLOW",
-                f"the backup is read too slowly: the link must carry {MIN_BYTES_PER_S // 1024} KiB/s",
+                "the replica is downloading its initial data too slowly; at least "
+                f"{MIN_BYTES_PER_S // 1024} KiB/s is required",
             )
-        self._left_s = min(PATIENCE_S, left_s + size_bytes / MIN_BYTES_PER_S)
+        self._left_s = min(MAX_LAG_S, remaining_s + size_bytes / MIN_BYTES_PER_S)
         self.ends_s = math.inf
 
 
 class ReplicaAdmission:
-    """Admits replicas at one replica."""
+    """Handles join requests from new replicas."""
 
     def __init__(
         self, sources: BackupSources, issuer: Issuer, authenticator: CertificateAuthenticator
@@ -97,19 +101,27 @@ class ReplicaAdmission:
         self._replica = sources.replica
         self._issuer = issuer
         self._own_domain = sources.replica.config.controller.domain
-        #: One at a time: each reads the whole log, and etcd takes one learner.
-        self._turn: _Turn | None = None
+        #: Only one replica joins at a time, because a join reads the entire log and etcd allows only one learner.
+        self._turn: _JoinSlot | None = None
 
     async def admit(
         self, request: join_pb2.JoinReplicaRequest, source: str
     ) -> AsyncGenerator[join_pb2.JoinReplicaResponse, None]:
-        """Yields the backup. Raises `EnrollmentRejected`, `InvalidField`, `WrongState`, `ServiceError`, `LogError`."""
+        """Registers a new replica and streams an encrypted backup to it.
+
+        Raises:
+            EnrollmentRejected: If the token is invalid, or the replica's ID or address is in use.
+            InvalidField: If the request is malformed.
+            WrongState: If the controller cannot have another replica.
+            ServiceError: If another replica is joining, or the download is too slow.
+            LogError: If the log store fails.
+        """
         replica, journal = self._replica, self._replica.journal()
         record, is_repeat = self._redeem(replica.state, request)
-        newcomer, etcd = self._newcomer(request, record.spec.name), shared_etcd_of(replica)
+        new_replica, etcd = self._newcomer(request, record.spec.name), require_shared_etcd(replica)
         if self._turn is not None and time.monotonic() < self._turn.ends_s:
-            raise _busy("another replica is joining")
-        turn = self._turn = _Turn()
+            raise _busy_error("another replica is joining")
+        slot = self._turn = _JoinSlot()
         try:
             files = {}
             if self._issuer.uses_pkcs11:
@@ -118,55 +130,64 @@ class ReplicaAdmission:
                     ORIGIN_LABEL + request.recipient_public_key,
                 )
                 files[ORIGIN_PROOF] = await self._issuer.sign(sign_with_tls_key, key, message)
-            await self._check_place(etcd, newcomer, is_repeat=is_repeat)
-            # Registered first: a used token whose replica is not there has been deleted.
-            await etcd.put(newcomer.id, newcomer.SerializeToString())
-            await journal.submit(lambda proposal: self._use(proposal, request, newcomer, source))
+            await self._check_place(etcd, new_replica, is_repeat=is_repeat)
+            # Register before redeeming the token, so that a used token without a registration implies that the replica
+            # was deleted.
+            await etcd.put(new_replica.id, new_replica.SerializeToString())
+            await journal.submit(lambda proposal: self._use(proposal, request, new_replica, source))
             if isinstance(replica.log, ArchivedLog):
-                # The store keeps what follows the backup, until the newcomer has archived it.
-                await replica.log.note_archived(newcomer.id)
+                # Make the store retain the commits after the backup until the new replica has archived them.
+                await replica.log.note_archived(new_replica.id)
             files["keys.shared"] = await replica.keys.export(journal, self._issuer.authority())
             if replica.credentials is not None:
                 files["keys.roots"] = replica.credentials.current.roots_pem
             if (bundle := self._authenticator.trust_bundle()) is not None:
                 files[TRUST_BUNDLE] = bundle.SerializeToString()
-            if newcomer.member_address:
-                files[MEMBERSHIP] = await self._add_member(etcd, newcomer.member_address)
-            backup = BackupMaker(self._sources, request.recipient_public_key, replica_files=files)
+            if new_replica.member_address:
+                files[MEMBERSHIP] = await self._add_member(etcd, new_replica.member_address)
+            backup = BackupBuilder(self._sources, request.recipient_public_key, replica_files=files)
             await backup.begin()
-            async with aclosing(backup.pieces()) as pieces:
-                async for piece in pieces:
-                    for offset in range(0, len(piece), DATA_BYTES):
-                        data = piece[offset : offset + DATA_BYTES]
-                        with turn.waiting_for(len(data)):
+            async with aclosing(backup.pieces()) as chunks:
+                async for chunk in chunks:
+                    for offset in range(0, len(chunk), DATA_BYTES):
+                        data = chunk[offset : offset + DATA_BYTES]
+                        with slot.waiting_for(len(data)):
                             yield join_pb2.JoinReplicaResponse(data=data)
-                        self._redeem(replica.state, request)  # It may be revoked by now.
+                        self._redeem(replica.state, request)  # Stop if the token has been revoked.
         finally:
-            if self._turn is turn:
+            if self._turn is slot:
                 self._turn = None
 
     def _redeem(
         self, facts: Facts, request: join_pb2.JoinReplicaRequest
     ) -> tuple[tokens.Record, bool]:
-        """Raises `EnrollmentRejected`. A repeat gets the present keys, so it ends with the token's life."""
-        presented, now_ms = tokens.parse_token(request.token), wall_clock_ms()
+        """Validates the token, and returns its updated record and whether the request is a retry.
+
+        A retry receives the current keys, so it is allowed only until the token expires. Raises `EnrollmentRejected` if
+        the token cannot be used.
+        """
+        token, now_ms = tokens.parse_token(request.token), wall_clock_ms()
         request_hash = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
-        record = tokens.authenticate_token(facts, presented, self._own_domain, _KIND)
-        record, is_repeat = tokens.redeem(record, presented, request_hash, now_ms)
+        record = tokens.authenticate_token(facts, token, self._own_domain, _KIND)
+        record, is_repeat = tokens.redeem(record, token, request_hash, now_ms)
         if not tokens.is_revocable(record, now_ms):
-            tokens.check_active(record, presented, now_ms)
-            raise tokens.used_up_error(record, presented)
+            tokens.check_active(record, token, now_ms)
+            raise tokens.used_up_error(record, token)
         return record, is_repeat
 
     def _newcomer(self, request: join_pb2.JoinReplicaRequest, name: str) -> replica_pb2.Replica:
-        """Raises `InvalidField`."""
+        """Builds the directory entry for a joining replica. Raises `InvalidField` if the request is invalid."""
         if not is_recipient(request.recipient_public_key):
-            raise InvalidField("recipient_public_key", "is no X25519 key")
+            raise InvalidField("recipient_public_key", "must be an X25519 public key")
         if not is_host(request.host):
-            raise InvalidField("host", "is no DNS name or IP address")
+            raise InvalidField("host", "must be a DNS name or an IP address")
         ports = (request.port, request.enrollment_port, request.member_port)
         if len({port for port in ports if 0 < port < 65536}) < len(ports):
-            raise InvalidField("port", "and the other ports must be valid, and differ")
+            raise InvalidField(
+                "port",
+                "must differ from enrollment_port and member_port, and all three must be distinct "
+                "numbers from 1 to 65535",
+            )
         address, enrollment, member = (join_host_port(request.host, port) for port in ports)
         return replica_pb2.Replica(
             id=name,
@@ -176,67 +197,72 @@ class ReplicaAdmission:
         )
 
     async def _check_place(
-        self, etcd: EtcdReplicas, newcomer: replica_pb2.Replica, *, is_repeat: bool
+        self, etcd: EtcdReplicas, new_replica: replica_pb2.Replica, *, is_repeat: bool
     ) -> None:
-        """Raises `EnrollmentRejected` if its name or an address is taken, and `ServiceError` if it must wait."""
+        """Raises `EnrollmentRejected` if the replica's ID or address is in use, or `ServiceError` if it must wait."""
         replicas = await ReplicaDirectory(self._replica).read()
-        if is_repeat and newcomer.id not in replicas:
+        if is_repeat and new_replica.id not in replicas:
             raise EnrollmentRejected(
-                "JOIN_TOKEN_USED", f"the token has admitted {newcomer.id}, which is deleted now"
+                "JOIN_TOKEN_USED",
+                f"the token was already used by replica {new_replica.id}, which has since been deleted",
             )
-        members = await etcd.members() if newcomer.member_address else {}
-        wanted = {newcomer.address, newcomer.member_address} - {""}
-        for each in replicas.values():
-            member = members.get(each.member_address)
-            # A member that has started cannot begin again with an empty disk.
-            is_live = each.id == self._replica.config.controller.replica or (member and member.name)
-            if each == newcomer and not is_live:
+        members = await etcd.members() if new_replica.member_address else {}
+        new_addresses = {new_replica.address, new_replica.member_address} - {""}
+        for other in replicas.values():
+            member = members.get(other.member_address)
+            # An etcd member that has already started cannot rejoin with an empty data directory.
+            is_live = other.id == self._replica.config.controller.replica or (
+                member and member.name
+            )
+            if other == new_replica and not is_live:
                 continue
-            if each.id == newcomer.id or wanted & {each.address, each.member_address}:
+            if other.id == new_replica.id or new_addresses & {other.address, other.member_address}:
                 raise EnrollmentRejected(
                     "ENROLLMENT_NAME_TAKEN",
-                    f"replica {each.id} at {each.address} has this id or address; if it is gone for good, run "
-                    f"`souverixctl delete replica {each.id}`",
+                    f"replica {other.id} at {other.address} already uses this ID or address; if it is "
+                    f"permanently gone, run `souverixctl delete replica {other.id}`",
                 )
             if member is not None and member.isLearner:
-                raise _busy(f"replica {each.id} has not caught up yet; start it, or delete it")
-        if len(replicas.keys() | {newcomer.id}) > MAX_REPLICAS:
-            raise WrongState(f"a controller has at most {MAX_REPLICAS} replicas; delete one")
+                raise _busy_error(
+                    f"replica {other.id} has not caught up yet; start it, or delete it"
+                )
+        if len(replicas.keys() | {new_replica.id}) > MAX_REPLICAS:
+            raise WrongState(
+                f"a controller can have at most {MAX_REPLICAS} replicas; delete a replica first"
+            )
 
     def _use(
         self,
         proposal: Proposal,
         request: join_pb2.JoinReplicaRequest,
-        newcomer: replica_pb2.Replica,
+        new_replica: replica_pb2.Replica,
         source: str,
     ) -> None:
-        """Drafts the use of the token. A repeat is audited, too: each time, the keys leave this host."""
-        presented = tokens.parse_token(request.token)
-        principal, (record, is_repeat) = f"token:{presented.id}", self._redeem(proposal, request)
+        """Marks the token as used and audits the join. Retries are audited too, because they export the keys again."""
+        token = tokens.parse_token(request.token)
+        principal, (record, is_repeat) = f"token:{token.id}", self._redeem(proposal, request)
         if not is_repeat:
-            proposal.write(
-                self._own_domain, presented.subject, JOIN_TOKEN, record, principal=principal
-            )
+            proposal.write(self._own_domain, token.subject, JOIN_TOKEN, record, principal=principal)
         audit = audit_pb2.AuditRecord(
             principal=principal,
             action="replica.joined",
             resource=f"controllers/{self._replica.config.controller.id}",
             source=source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-            details={"replica": newcomer.id, "address": newcomer.address},
+            details={"replica": new_replica.id, "address": new_replica.address},
         )
         write_audit(proposal, audit, domain=self._own_domain)
 
     async def _add_member(self, etcd: EtcdReplicas, address: str) -> bytes:
-        """Returns the membership of the new member."""
-        own = await asyncio.to_thread(read_membership, self._replica.config)
-        assert own is not None  # noqa: S101 this replica's etcd runs by it
+        """Adds an etcd learner at `address`, and returns the contents of its membership file."""
+        membership = await asyncio.to_thread(read_membership, self._replica.config)
+        assert membership is not None  # noqa: S101 this replica's etcd runs by it
         await etcd.add_learner(address)
-        peers = [each for each in await etcd.members() if each != address]
-        return Membership(own.authority, peers).to_json()
+        peers = [peer for peer in await etcd.members() if peer != address]
+        return Membership(membership.authority, peers).to_json()
 
 
-def _busy(message: str) -> ServiceError:
+def _busy_error(message: str) -> ServiceError:
     return ServiceError(
         grpc.StatusCode.RESOURCE_EXHAUSTED, "REPLICA_JOINING", message, retry_after_ms=RETRY_MS
     )

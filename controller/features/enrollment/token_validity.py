@@ -1,4 +1,4 @@
-"""A token lapses when its creator loses the required role, or when its controller is restored or revoked."""
+"""Invalidates a join token when its creator loses the required role, or its controller is restored or revoked."""
 
 from __future__ import annotations
 
@@ -18,49 +18,55 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.v1 import enrollment_pb2
 
-#: A person gets the roles of the name, whichever they are, and a replica gets the keys of the controller.
-_OF_FLEET_ADMINS = (enrollment_pb2.ENROLLMENT_KIND_USER, enrollment_pb2.ENROLLMENT_KIND_REPLICA)
+#: Token kinds that require fleet-admin: a user token confers all roles bound to that user name, and a replica token
+#: exposes the controller's keys.
+_FLEET_ADMIN_KINDS = (enrollment_pb2.ENROLLMENT_KIND_USER, enrollment_pb2.ENROLLMENT_KIND_REPLICA)
 
 
-def role_for(spec: enrollment_pb2.JoinTokenSpec) -> Role:
-    """Returns the role that it takes to make a token."""
-    return Role.FLEET_ADMIN if spec.kind in _OF_FLEET_ADMINS else Role.DOMAIN_ADMIN
+def required_role(spec: enrollment_pb2.JoinTokenSpec) -> Role:
+    """Returns the role required to create a token."""
+    return Role.FLEET_ADMIN if spec.kind in _FLEET_ADMIN_KINDS else Role.DOMAIN_ADMIN
 
 
 def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> bool:
-    """Returns whether a token is still usable although its creator has lost the required role."""
+    """Returns whether the creator of an otherwise usable token has lost the required role."""
     creator = Caller(record.create_principal, "", groups=tuple(record.create_groups))
     return (
         record.needs_role
         and tokens.is_revocable(record, wall_clock_ms())
-        and not authorizer.allows(role_for(record.spec), creator, domain)
+        and not authorizer.allows(required_role(record.spec), creator, domain)
     )
 
 
 def predates_revocation(state: FederationState, domain: str, subject: str) -> bool:
-    """Tells whether a token's controller was revoked since. Whoever has its old host may know the secret."""
-    revoked = state.validity.bounds.sealed_incarnation
+    """Returns whether the token's controller has since been revoked, in which case the secret may be compromised."""
+    last_revoked_incarnation = state.validity.bounds.sealed_incarnation
     origins = (write.origin for write in state.siblings(Key(domain, subject, JOIN_TOKEN)))
-    return any(origin.incarnation <= revoked(origin.controller) for origin in origins)
+    return any(
+        origin.incarnation <= last_revoked_incarnation(origin.controller) for origin in origins
+    )
 
 
-def check_not_lapsed(replica: Replica, token: str) -> None:
+def check_token_not_invalidated(replica: Replica, token: str) -> None:
     """Raises `EnrollmentRejected` for a token that is malformed, orphaned, or older than a restore or revocation."""
-    presented, domain = tokens.parse_token(token), replica.config.controller.domain
-    record = JOIN_TOKEN.read(replica.state, domain, presented.subject)
-    if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
+    parsed_token, domain = tokens.parse_token(token), replica.config.controller.domain
+    record = JOIN_TOKEN.read(replica.state, domain, parsed_token.subject)
+    if record is None or not hmac.compare_digest(record.secret_hash, parsed_token.secret_hash):
         return
     if recovery.predates_restore(replica.state, replica.identity, record.incarnation):
         # The restored log may have forgotten that the token was used or revoked.
         cause = f"the token was created before {replica.identity.controller} was restored"
-    elif predates_revocation(replica.state, domain, presented.subject):
+    elif predates_revocation(replica.state, domain, parsed_token.subject):
         cause = f"the token was created before {replica.identity.controller} was revoked or rebuilt"
     elif is_orphaned(replica.authorizer, record, domain):
-        cause = f"{record.create_principal} has made the token, and is no {role_for(record.spec).label} any more"
+        cause = (
+            f"the token was created by {record.create_principal}, who no longer has the "
+            f"{required_role(record.spec).label} role"
+        )
     else:
         return
     raise EnrollmentRejected(
         "JOIN_TOKEN_REVOKED",
-        f"{cause}; ask for another",
-        subject=resource_name(domain, presented.subject),
+        f"{cause}; create a new token",
+        subject=resource_name(domain, parsed_token.subject),
     )

@@ -1,4 +1,4 @@
-"""Enrolls nodes by their TPMs. `controller/fleet/enrollment/tpm_admission.py` decides; this module writes."""
+"""Performs TPM-based node enrollment. The admission rules are in `controller/fleet/enrollment/tpm_admission.py`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from controller.auth.active_calls import ClientRejected
 from controller.auth.bound_keys import KeyNotBound
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
-from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
+from controller.features.enrollment.attempts import RANDOM_BYTES, AttemptLimiter, NonceIssuer
 from controller.features.enrollment.postponing import check_authority_known, check_can_create_nodes
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
-from controller.features.enrollment.token_validity import check_not_lapsed
-from controller.features.enrollment.tpm_proofs import Claim
+from controller.features.enrollment.token_validity import check_token_not_invalidated
+from controller.features.enrollment.tpm_proofs import ParsedTpmClaim
 from controller.fleet.attestation.bindings import binding_if_active, read_binding_record
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
@@ -58,52 +58,57 @@ from souverix.trust.renewal import NONCE_BYTES, tpm_claim_message
 from souverix.v1 import audit_pb2, tpm_pb2
 
 #: How long a challenge is valid. A slow TPM takes minutes to derive an RSA endorsement key.
-CHALLENGE_LIFE_MS = 600_000
+CHALLENGE_LIFETIME_MS = 600_000
 
-#: When a waiting TPM should ask again, in seconds: at first, and at last. Each request is a whole proof, so the
-#: pause is a tenth of the time that it has waited.
-FIRST_RETRY_S, LAST_RETRY_S = 2, 60
+#: Minimum and maximum polling interval while awaiting approval, in seconds. Every poll repeats the full proof, so the
+#: interval grows to a tenth of the time waited.
+MIN_RETRY_S, MAX_RETRY_S = 2, 60
 
-#: How often one TPM's enrollment may change in a row: enough for some power cuts during a repair. The log keeps each.
+#: Burst limit for changes to one TPM's enrollment, each of which is logged. Allows for several power failures during a
+#: repair.
 CHANGES_BURST = 10
 
 
 class TpmEnrollments(ServicePart):
-    """The enrollments by TPM of one replica."""
+    """Handles TPM enrollment requests."""
 
     def __init__(
         self,
         replica: Replica,
         issuer: Issuer,
         authenticator: CertificateAuthenticator,
-        waiting: Callable[[], EnrollmentIndex],
+        get_enrollment_index: Callable[[], EnrollmentIndex],
         links: Links,
     ) -> None:
         super().__init__(replica)
         self._issuer = issuer
         self._authenticator = authenticator
-        self._open_counts = waiting
+        self._open_counts = get_enrollment_index
         self._links = links
         self._is_open = replica.config.agents.enrollment == "open"
-        self._nonces = Nonces(os.urandom(NONCE_BYTES), CHALLENGE_LIFE_MS)
+        self._nonces = NonceIssuer(os.urandom(NONCE_BYTES), CHALLENGE_LIFETIME_MS)
         self._challenge_key = os.urandom(NONCE_BYTES)
-        self._changes = Attempts(ISSUES_PER_S, CHANGES_BURST)
+        self._changes = AttemptLimiter(ISSUES_PER_S, CHANGES_BURST)
 
     def begin(self, claim: bytes) -> join_pb2.BeginTpmEnrollmentResponse:
-        """Returns a challenge. Raises `EnrollmentRejected`, `InvalidWrite`, and `JournalClosed` on a standby."""
+        """Creates a challenge for a TPM claim.
+
+        Raises `EnrollmentRejected` or `InvalidWrite` if the claim is malformed, or `JournalClosed` on a standby.
+        """
         self._replica.require_leader()
         nonce = self._nonces.issue(os.urandom(RANDOM_BYTES), wall_clock_ms())
-        credentials = Claim(claim).credentials(self._challenge_key, nonce)
+        credentials = ParsedTpmClaim(claim).credentials(self._challenge_key, nonce)
         return join_pb2.BeginTpmEnrollmentResponse(nonce=nonce, credentials=credentials)
 
     async def enroll(
         self, request: join_pb2.EnrollByTpmRequest, source: str
     ) -> join_pb2.EnrollByTpmResponse:
-        """Verifies a proof, and binds its keys or lets it wait.
+        """Verifies a TPM proof, then either binds the keys to the node or queues the enrollment for approval.
 
-        Raises `EnrollmentRejected`, `ClientRejected`, `ServiceError`, and the errors of issuer and journal.
+        Raises `EnrollmentRejected`, `ClientRejected` or `ServiceError` if the request is rejected. Propagates issuer
+        and journal errors.
         """
-        journal, claim = self._replica.journal(), Claim(request.claim)
+        journal, claim = self._replica.journal(), ParsedTpmClaim(request.claim)
         applicant = self._proved(claim, request, source)
         record = self._decide(self._state, applicant, wall_clock_ms()).record
         if self._needs_certificate(record) or record != self._recorded(self._state, record):
@@ -116,7 +121,7 @@ class TpmEnrollments(ServicePart):
         return join_pb2.EnrollByTpmResponse(pending=self._pending(record))
 
     def _proved(
-        self, claim: Claim, request: join_pb2.EnrollByTpmRequest, source: str
+        self, claim: ParsedTpmClaim, request: join_pb2.EnrollByTpmRequest, source: str
     ) -> TpmApplicant:
         try:
             self._nonces.check(request.nonce, wall_clock_ms())
@@ -124,103 +129,116 @@ class TpmEnrollments(ServicePart):
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE,
                 "TPM_CHALLENGE_UNKNOWN",
-                "the challenge was not given out here, was used, or is too old; begin the enrollment anew",
+                "the TPM challenge is unknown, expired or already used; restart the enrollment",
             ) from error
         claim.verify(self._challenge_key, request)
         self._nonces.use(request.nonce, wall_clock_ms())
-        said = claim.message
-        if said.token:
-            check_not_lapsed(self._replica, said.token)
+        message = claim.message
+        if message.token:
+            check_token_not_invalidated(self._replica, message.token)
         manufacturers = {}
-        for key, offered in zip(claim.endorsement_keys, said.endorsement_keys, strict=True):
+        for key, claimed_key in zip(claim.endorsement_keys, message.endorsement_keys, strict=True):
             entry = find_listing(self._state, self._own_domain, key.fingerprint)
             domain = entry.domain if entry is not None else self._own_domain
             manufacturers[key.fingerprint] = find_manufacturer(
-                self._state, domain, offered.certificate, key.key, wall_clock_ms()
+                self._state, domain, claimed_key.certificate, key.key, wall_clock_ms()
             )
         return TpmApplicant(
             manufacturers,
-            said.attestation_key,
+            message.attestation_key,
             claim.tls_key.point,
             claim.secrets_key.point,
-            said.node,
-            self._has_agent_key(said, request) or self._has_certificate(said, request),
-            tokens.parse_token(said.token) if said.token else None,
+            message.node,
+            self._has_agent_key(message, request) or self._has_certificate(message, request),
+            tokens.parse_token(message.token) if message.token else None,
             source,
-            said.run,
+            message.run,
         )
 
-    def _has_agent_key(self, said: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest) -> bool:
-        home = find_node_home(self._state, f"nodes/{said.node}", self._own_domain)
-        pinned = pinned_key(self._state, home.domain, said.node) if home is not None else b""
+    def _has_agent_key(
+        self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
+    ) -> bool:
+        home = find_node_home(self._state, f"nodes/{claim.node}", self._own_domain)
+        public_key = pinned_key(self._state, home.domain, claim.node) if home is not None else b""
         message = tpm_claim_message(request.nonce, request.claim)
-        return bool(pinned) and Ed25519Verifier().verify(pinned, message, request.agent_signature)
+        return bool(public_key) and Ed25519Verifier().verify(
+            public_key, message, request.agent_signature
+        )
 
     def _has_certificate(
-        self, said: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
+        self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
     ) -> bool:
-        """Tells whether the machine has the key of a certificate that the node has, or had until it was bound."""
-        if not said.certificate:
+        """Returns whether the machine has proved ownership of the node's current or pre-TPM certificate."""
+        if not claim.certificate:
             return False
         client = None
         try:
-            client = self._authenticator.of_presented(said.certificate, self._issuer.recovery)
+            client = self._authenticator.of_presented(claim.certificate, self._issuer.recovery)
             check_not_superseded(self._state, client)
-        except KeyNotBound as refusal:
-            if binding_if_active(read_binding_record(self._state, said.node, self._own_domain)):
-                client = refusal.client
+        except KeyNotBound as error:
+            if binding_if_active(read_binding_record(self._state, claim.node, self._own_domain)):
+                client = error.client
         except (ClientRejected, EnrollmentRejected):
-            return False  # A list or a token may admit the machine without it.
+            return False  # A TPM allowlist entry or a join token may still admit the machine.
         return (
             client is not None
-            and (client.principal, client.domain) == (f"node:{said.node}", self._own_domain)
+            and (client.principal, client.domain) == (f"node:{claim.node}", self._own_domain)
             and is_signed_by_tls_key(
-                parse_der(said.certificate).public_key(),
+                parse_der(claim.certificate).public_key(),
                 tpm_claim_message(request.nonce, request.claim),
                 request.certificate_signature,
             )
         )
 
     def _decide(self, facts: Facts, applicant: TpmApplicant, now_ms: int) -> TpmAdmissionDecision:
-        """Returns the verdict, if there is room and authority for it."""
+        """Decides an enrollment, and checks that the approval queue and this controller's authority allow the
+        decision.
+        """
         check_authority_known(self._replica)
-        lists_node = partial(self._open_counts().is_listed, self._own_domain)
-        site = TpmAdmissionContext(
-            self._own_domain, self._replica.revocations, self._is_open, lists_node, self._is_heard
+        is_node_listed = partial(self._open_counts().is_listed, self._own_domain)
+        context = TpmAdmissionContext(
+            self._own_domain,
+            self._replica.revocations,
+            self._is_open,
+            is_node_listed,
+            self._is_heard,
         )
-        verdict = TpmAdmission(facts, site, applicant, now_ms).verdict()
+        verdict = TpmAdmission(facts, context, applicant, now_ms).verdict()
         record = verdict.record
         if record.stage == int(EnrollmentStage.PENDING):
-            earlier, queue = self._recorded(facts, record), select_queue(record)
-            has_place = (
-                earlier
-                and stage_at(earlier, now_ms) is EnrollmentStage.PENDING
-                and select_queue(earlier) == queue
+            previous, queue = self._recorded(facts, record), select_queue(record)
+            is_already_queued = (
+                previous
+                and stage_at(previous, now_ms) is EnrollmentStage.PENDING
+                and select_queue(previous) == queue
             )
             if (
-                not has_place
+                not is_already_queued
                 and self._open_counts().pending(self._own_domain, now_ms, queue) >= queue.limit
             ):
                 raise QueueFull(
-                    f"{queue.limit} {queue.members} wait for approval in domain {self._own_domain} already; decide "
-                    f"about them, or list the endorsement key {record.tpm.endorsement_key}",
+                    f"{queue.limit} {queue.members} are already awaiting approval in domain "
+                    f"{self._own_domain}; approve or reject them, or add endorsement key "
+                    f"{record.tpm.endorsement_key} to the allowlist",
                     domain=self._own_domain,
                 )
         elif not exists(facts, verdict.domain, f"nodes/{record.tpm.node}"):
             check_can_create_nodes(self._replica)
         return verdict
 
-    def _is_heard(self, node: str, after_ms: int, runs: Sequence[str]) -> bool:
+    def _is_heard(self, node: str, after_ms: int, ignored_runs: Sequence[str]) -> bool:
         link = self._links.get(node)
         if link is not None:
-            heard_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
-            return link.run not in runs and heard_ms > after_ms
+            last_seen_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
+            return link.run not in ignored_runs and last_seen_ms > after_ms
         home = find_node_home(self._state, f"nodes/{node}", self._own_domain)
-        last = None if home is None else LINK_STATE.read(self._state, home.domain, f"nodes/{node}")
+        link_state = (
+            None if home is None else LINK_STATE.read(self._state, home.domain, f"nodes/{node}")
+        )
         return (
-            last is not None
-            and last.run not in runs
-            and last.last_seen_time.ToMilliseconds() > after_ms
+            link_state is not None
+            and link_state.run not in ignored_runs
+            and link_state.last_seen_time.ToMilliseconds() > after_ms
         )
 
     def _recorded(self, facts: Facts, record: Record) -> Record | None:
@@ -229,7 +247,7 @@ class TpmEnrollments(ServicePart):
         )
 
     def _needs_certificate(self, record: Record) -> bool:
-        """A machine whose reply was lost gets the same certificate again, while that serves."""
+        """Returns whether a certificate must be issued. A retry reuses the stored certificate while it is valid."""
         if not record.certificate:
             return record.stage == int(EnrollmentStage.ISSUED)
         leaf = parse_der(record.certificate)
@@ -245,12 +263,12 @@ class TpmEnrollments(ServicePart):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "ENROLLMENT_ATTEMPTS_EXCEEDED",
-                f"this TPM has enrolled {CHANGES_BURST} times in a row; the next time in {wait_s:.0f} s",
+                f"too many enrollments from this TPM (burst limit {CHANGES_BURST}); retry in {wait_s:.0f}s",
                 retry_after_ms=int(wait_s * 1000) + 1,
             )
 
-    def _draft(self, proposal: Proposal, applicant: TpmApplicant, claim: Claim) -> Record:
-        """Decides again, since other commits may have come between, and writes all in one commit."""
+    def _draft(self, proposal: Proposal, applicant: TpmApplicant, claim: ParsedTpmClaim) -> Record:
+        """Writes an enrollment in a single commit. Repeats the decision first, because the state may have changed."""
         verdict = self._decide(proposal, applicant, proposal.wall_ms)
         record, domain, key = verdict.record, self._own_domain, claim.tls_key.p256_key
         self._check_rate(record)
@@ -272,29 +290,31 @@ class TpmEnrollments(ServicePart):
             action = "certificate.enrolled" if record.certificate else "enrollment.requested"
             if record.tpm.case == tpm_pb2.TPM_CASE_CLONE and not record.certificate:
                 action = "enrollment.clone_detected"
-            entry = _audit_of(
+            entry = _build_audit_record(
                 record, action, resource_name(domain, subject), principal, applicant.source
             )
             write_audit(proposal, entry, domain=domain)
         return record
 
     def _pending(self, record: Record) -> join_pb2.EnrollmentPending:
-        """Raises `EnrollmentRejected` for a clone."""
+        """Builds the response for a pending enrollment. Raises `EnrollmentRejected` if the machine is a clone."""
         tpm = record.tpm
         if tpm.case == tpm_pb2.TPM_CASE_CLONE:
             raise EnrollmentRejected(
                 "TPM_CLONE",
-                f"this machine has a copy of the disk of {tpm.node}, which runs elsewhere with its own TPM; delete "
-                "the state directory here, and enroll this machine under a name of its own",
+                f"this machine's disk is a clone of {tpm.node}, which is running elsewhere with a "
+                "different TPM; delete the state directory on this machine and enroll it under a new "
+                "name",
                 subject=f"nodes/{tpm.node}",
             )
         waited_s = wall_clock_ms() // 1000 - record.request_time.seconds
         name = f"{self._own_domain}/{tpm_enrollment_subject(tpm.endorsement_key).partition('/')[2]}"
         return join_pb2.EnrollmentPending(
-            retry_after=Duration(seconds=min(max(waited_s // 10, FIRST_RETRY_S), LAST_RETRY_S)),
+            retry_after=Duration(seconds=min(max(waited_s // 10, MIN_RETRY_S), MAX_RETRY_S)),
             expire_time=record.expire_time,
-            message=f"TPM {tpm.endorsement_key[:16]} waits for approval as {tpm.node}, because {tpm.wait_reason}. "
-            f"An administrator approves it with: souverixctl pki approve {name}",
+            message=f"TPM {tpm.endorsement_key[:16]} is awaiting approval as {tpm.node} because "
+            f"{tpm.wait_reason}. An administrator can approve it with: souverixctl pki approve "
+            f"{name}",
         )
 
 
@@ -304,7 +324,7 @@ def _draft_binding(
     binding: tpm_pb2.TpmBinding,
     applicant: TpmApplicant,
 ) -> None:
-    """Binds the keys. Creates the node, or gives up the agent's key if the machine does not have it."""
+    """Binds the TPM keys to a node. Creates the node if needed, or unpins its agent key if the disk has changed."""
     proposal, domain, subject = context.proposal, verdict.domain, f"nodes/{verdict.record.tpm.node}"
     if not exists(proposal, domain, subject):
         draft_enrolled_node(
@@ -312,10 +332,10 @@ def _draft_binding(
         )
     elif not applicant.has_disk:
         draft_key_release(
-            context, domain, subject, "the node has enrolled by a TPM, with another disk"
+            context, domain, subject, "the node re-enrolled by TPM with a different disk"
         )
     context.write(domain, subject, TPM_BINDING, binding)
-    entry = _audit_of(
+    entry = _build_audit_record(
         verdict.record,
         "node.tpm_bound",
         resource_name(domain, subject),
@@ -325,7 +345,7 @@ def _draft_binding(
     write_audit(proposal, entry, domain=domain)
 
 
-def _audit_of(
+def _build_audit_record(
     record: Record, action: str, resource: str, principal: str, source: str
 ) -> audit_pb2.AuditRecord:
     details = {

@@ -1,4 +1,4 @@
-"""People renew their own certificates. The call has been refused before if one is revoked, or its owner has no role."""
+"""Lets users renew their own certificates. Revoked certificates and users without a role are rejected earlier."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cryptography import x509
 
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator, current_client
-from controller.features.enrollment.renewal import Renewals, no_authority
+from controller.features.enrollment.renewal import CertificateRenewals, no_ca_error
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
@@ -19,13 +19,13 @@ from souverix.v1 import enrollment_pb2
 
 
 class UserRenewal(ServicePart):
-    """The method of one replica. Without `renewals`, it renews nothing."""
+    """Implements the RenewUserCertificate RPC. All requests are rejected if `renewals` is None."""
 
     def __init__(
         self,
         replica: Replica,
         authenticator: CertificateAuthenticator | None,
-        renewals: Renewals | None,
+        renewals: CertificateRenewals | None,
     ) -> None:
         super().__init__(replica)
         self._authenticator = authenticator
@@ -34,18 +34,21 @@ class UserRenewal(ServicePart):
     async def renew_user_certificate(
         self, request: enrollment_pb2.RenewUserCertificateRequest, caller: Caller
     ) -> enrollment_pb2.RenewUserCertificateResponse:
-        """Issues a certificate for the caller and a new key. Raises `EnrollmentRejected`, `ServiceError`."""
+        """Renews the caller's user certificate with a new key.
+
+        Raises `EnrollmentRejected` if the renewal is not allowed, or `ServiceError` if this controller has no CA.
+        """
         if self._authenticator is None or self._renewals is None:
-            raise no_authority(self._own_domain)
+            raise no_ca_error(self._own_domain)
         client = current_client()
         if client is None or client.identity.kind is not Kind.USER:
             raise EnrollmentRejected(
-                "RENEWAL_NOT_A_USER", f"{caller.principal} has not shown the certificate of a user"
+                "RENEWAL_NOT_A_USER", f"{caller.principal} did not present a user certificate"
             )
         self._renewals.check_due(client)
-        authorities = self._authenticator.authorities_of(client.domain)
-        life = _lifetime(
-            parse_pem(client.leaf)[0], [each.not_valid_after_utc for each in authorities]
+        ca_certificates = self._authenticator.authorities_of(client.domain)
+        lifetime = _renewal_lifetime(
+            parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates]
         )
         issued = await self._renewals.issue(
             client,
@@ -54,13 +57,13 @@ class UserRenewal(ServicePart):
             request.signature,
             "certificate.renewed",
             caller,
-            life,
+            lifetime,
         )
         return enrollment_pb2.RenewUserCertificateResponse(certificates=issued.certificates)
 
 
-def _lifetime(leaf: x509.Certificate, ends_of_authorities: list[datetime]) -> timedelta:
-    """Returns the lifetime that was chosen for a certificate; the default if the end of its authority has cut it."""
-    if leaf.not_valid_after_utc in ends_of_authorities:
+def _renewal_lifetime(leaf: x509.Certificate, ca_expiry_times: list[datetime]) -> timedelta:
+    """Returns a certificate's original lifetime, or the default lifetime if its CA's expiry shortened it."""
+    if leaf.not_valid_after_utc in ca_expiry_times:
         return LEAF_LIFETIMES[Kind.USER]
     return leaf.not_valid_after_utc - issue_time(leaf)

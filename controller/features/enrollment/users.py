@@ -1,4 +1,4 @@
-"""Gives people their first certificate for a token, and makes the first administrator of a new federation."""
+"""Issues user certificates in exchange for join tokens, and bootstraps a new federation's first administrator."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import ConfigError
 from controller.errors.exceptions import JournalClosed
-from controller.features.enrollment.renewal import key_in
+from controller.features.enrollment.renewal import parse_csr_key
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.facts import resource_name, timestamp
@@ -30,7 +30,7 @@ _FIRST_BINDING = "bindings/first-administrator"
 
 
 class UserAdmission:
-    """Admits people at one replica."""
+    """Handles join requests from users."""
 
     def __init__(
         self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator
@@ -45,24 +45,26 @@ class UserAdmission:
     async def admit(
         self, request: join_pb2.JoinUserRequest, source: str
     ) -> join_pb2.IssuedCertificate:
-        """Returns the certificate for a token. Raises `EnrollmentRefused`, `JournalClosed`."""
+        """Redeems a join token for a user certificate.
+
+        Raises `EnrollmentRejected` if the token is invalid, or `JournalClosed` if this replica cannot accept writes
+        yet.
+        """
         if self._is_first_token_due:
-            raise JournalClosed("the new federation is not in the log yet")
-        presented, key = tokens.parse_token(request.token), key_in(request.request)
+            raise JournalClosed("the federation is still being initialized")
+        token, key = tokens.parse_token(request.token), parse_csr_key(request.request)
         domain, kind = self._own_domain, enrollment_pb2.ENROLLMENT_KIND_USER
 
         def decide(proposal: Proposal) -> bytes:
-            record = tokens.authenticate_token(proposal, presented, domain, kind)
-            record, is_repeat = tokens.redeem(
-                record, presented, public_key_hash(key), proposal.wall_ms
-            )
-            if not is_repeat:
+            record = tokens.authenticate_token(proposal, token, domain, kind)
+            record, is_retry = tokens.redeem(record, token, public_key_hash(key), proposal.wall_ms)
+            if not is_retry:
                 leaf = self._issuer.issue(key, Kind.USER, record.spec.name)
                 record.certificate = to_der(leaf)
                 audit = audit_pb2.AuditRecord(
-                    principal=f"token:{presented.id}",
+                    principal=f"token:{token.id}",
                     action="certificate.enrolled",
-                    resource=resource_name(domain, presented.subject),
+                    resource=resource_name(domain, token.subject),
                     source=source,
                     outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
                     details={
@@ -70,11 +72,9 @@ class UserAdmission:
                         "fingerprint": fingerprint(leaf),
                     },
                 )
-                proposal.write(
-                    domain, presented.subject, JOIN_TOKEN, record, principal=audit.principal
-                )
+                proposal.write(domain, token.subject, JOIN_TOKEN, record, principal=audit.principal)
                 write_audit(proposal, audit, domain=domain)
-            # Nobody gets a certificate that is revoked or has expired.
+            # On a retry, do not return a certificate that has since been revoked or has expired.
             self._authenticator.of_presented(record.certificate)
             return record.certificate
 
@@ -82,14 +82,16 @@ class UserAdmission:
         return self._issuer.answer(parse_der(certificate))
 
     async def run(self, journal: Journal) -> None:
-        """Puts the token that `souverix-controller init` has left into the log. Raises `ConfigError`."""
+        """Imports the bootstrap token saved by `souverix-controller init`. Raises `ConfigError` if it is unreadable."""
         if self._is_first_token_due:
             try:
                 record = tokens.Record.FromString(
                     await asyncio.to_thread(self._first_token.read_bytes)
                 )
             except (OSError, DecodeError) as error:
-                raise ConfigError(f"{self._first_token} cannot be used: {error}") from error
+                raise ConfigError(
+                    f"failed to read the bootstrap token {self._first_token}: {error}"
+                ) from error
             with self._replica.changes.subscribe() as subscription:
                 while self._replica.state.authority.path_of(self._own_domain) is None:
                     await subscription.next(timeout_s=1.0)
@@ -99,7 +101,7 @@ class UserAdmission:
         await asyncio.Event().wait()
 
     def _write_first(self, proposal: Proposal, record: tokens.Record) -> None:
-        """Drafts the first token, the role of its holder, and the authority of the root's domain, once."""
+        """Writes the bootstrap token, the administrator's role binding and the root domain's CA. Idempotent."""
         domain, subject = self._own_domain, f"{tokens.COLLECTION}/{tokens.FIRST_ID}"
         if JOIN_TOKEN.read(proposal, domain, subject) is not None:
             return
@@ -112,9 +114,9 @@ class UserAdmission:
         write(_FIRST_BINDING, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
         write(_FIRST_BINDING, ROLE_BINDING, binding)
         if CERTIFICATE_AUTHORITY.read(proposal, domain, f"domains/{domain}") is None:
-            own = [to_der(self._issuer.authority().certificate)]
-            fact = facts_pb2.CertificateAuthority(domain=domain, certificates=own)
-            write(f"domains/{domain}", CERTIFICATE_AUTHORITY, fact)
+            certificates = [to_der(self._issuer.authority().certificate)]
+            ca_record = facts_pb2.CertificateAuthority(domain=domain, certificates=certificates)
+            write(f"domains/{domain}", CERTIFICATE_AUTHORITY, ca_record)
         audit = audit_pb2.AuditRecord(
             principal=record.create_principal,
             action="administrator.created",

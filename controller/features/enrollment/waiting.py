@@ -8,8 +8,8 @@ from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.replica.replica import Replica
 
 
-class WaitingCounter:
-    """The counts of one replica."""
+class LazyEnrollmentIndex:
+    """Builds the index of open join tokens and pending enrollments on first use."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -17,12 +17,12 @@ class WaitingCounter:
         self._listening = contextlib.ExitStack()
 
     def get(self) -> EnrollmentIndex:
-        """Returns the counts: made on the first call, and kept up to date after that."""
+        """Returns the index, which is built on the first call and then updated with every commit."""
         if self._counts is None:
             self._counts = EnrollmentIndex(self._replica.state)
             self._listening.enter_context(self._replica.changes.listen(self._counts.note))
         return self._counts
 
     async def stop(self) -> None:
-        """Stops following the log."""
+        """Stops updating the index."""
         self._listening.close()

@@ -1,7 +1,7 @@
-"""Orders a wipe of nodes that were decommissioned in an emergency, and records their confirmation.
+"""Serves wipe orders to nodes that were decommissioned in an emergency, and records their confirmations.
 
-Such a node has a revoked certificate, so it can call the enrollment listener only. `souverix/node/work/wiping.py` is
-the other side.
+These nodes have revoked certificates, so they can only use the enrollment listener. The node side is in
+`souverix/node/work/wiping.py`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import audit_pb2, lifecycle_pb2
 
 
-class _DepartingNode(NamedTuple):
+class _WipeTarget(NamedTuple):
     """A node that must wipe itself, or has done so."""
 
     principal: str
@@ -43,67 +43,71 @@ class _DepartingNode(NamedTuple):
     client: ClientIdentity
 
 
-class Wipes(ServicePart):
-    """The wipes of one replica."""
+class WipeHandler(ServicePart):
+    """Handles wipe order requests and wipe confirmations."""
 
     def __init__(self, replica: Replica, authenticator: CertificateAuthenticator) -> None:
         super().__init__(replica)
         self._authenticator = authenticator
 
     def order(self, certificate: bytes) -> str:
-        """Returns the id of the order for the node with this certificate. Raises `EnrollmentRejected`, `ClientRejected`,
-        and `JournalClosed` on a replica that is not the leader.
+        """Returns the ID of the pending wipe order for the node that owns `certificate`.
+
+        Raises:
+            EnrollmentRejected: If no wipe is pending.
+            ClientRejected: If the certificate is invalid for a reason other than revocation.
+            JournalClosed: If this replica is not the leader.
         """
         self._replica.require_leader()
-        departing = self._departing_node(self._replica.state, certificate)
-        if not _is_open(self._replica.state, departing):
-            raise _not_ordered(departing.principal)
-        return departing.order
+        target = self._departing_node(self._replica.state, certificate)
+        if not _is_wipe_pending(self._replica.state, target):
+            raise _no_wipe_error(target.principal)
+        return target.order
 
     async def confirm(self, request: join_pb2.ConfirmWipeRequest, source: str) -> None:
         """Records that a node has wiped itself, and retires it. Raises the errors of `order` and of the journal."""
         message = wiped_message(request.order, data_wiped=request.data_wiped)
 
         def decide(proposal: Proposal) -> None:
-            departing = self._departing_node(proposal, request.certificate)
+            target = self._departing_node(proposal, request.certificate)
             public_key = parse_der(request.certificate).public_key()
-            if departing.order != request.order or not is_signed_by_tls_key(
+            if target.order != request.order or not is_signed_by_tls_key(
                 public_key, message, request.signature
             ):
                 raise EnrollmentRejected(
                     "WIPE_PROOF_INVALID",
-                    f"{departing.principal} did not sign that it has carried out this order",
+                    f"the wipe confirmation from {target.principal} has an invalid signature or order ID",
                 )
-            # A copy of an earlier disk may wipe itself, but does not speak for the node.
-            check_bound_key(self._state, departing.client)
-            if _is_open(proposal, departing):
-                self._record(proposal, departing, source, data_wiped=request.data_wiped)
+            # A clone of an old disk may wipe itself, but must not confirm the wipe on the node's behalf.
+            check_bound_key(self._state, target.client)
+            if _is_wipe_pending(proposal, target):
+                self._record(proposal, target, source, data_wiped=request.data_wiped)
 
         await self._replica.journal().submit(decide)
 
     def _record(
-        self, proposal: Proposal, departing: _DepartingNode, source: str, *, data_wiped: bool
+        self, proposal: Proposal, target: _WipeTarget, source: str, *, data_wiped: bool
     ) -> None:
-        key = departing.lifecycle
+        key = target.lifecycle
         wiped_text = "keys, stored state and data" if data_wiped else "keys and stored state only"
         steps = [
             TransitionRequest(
                 LifecycleTrigger.CONFIRM_DECOMMISSION_STEP,
                 f"the node has deleted its {wiped_text}",
                 step=lifecycle_pb2.DECOMMISSION_STEP_WIPED,
-                decided_by=departing.principal,
+                decided_by=target.principal,
             )
         ]
         if get_lifecycle_stage(key.read(proposal)) is not LifecycleStage.RETIRED:
             controller = f"controller:{proposal.identity.controller}"
             steps.append(
-                TransitionRequest(LifecycleTrigger.RETIRE, "it is wiped", decided_by=controller)
+                TransitionRequest(LifecycleTrigger.RETIRE, "wipe confirmed", decided_by=controller)
             )
         for request in steps:
             new_state = apply_transition(key.read(proposal), request, proposal.wall_ms)
             proposal.write(*key, new_state, principal=request.decided_by)
         record = audit_pb2.AuditRecord(
-            principal=departing.principal,
+            principal=target.principal,
             action="node.wiped",
             resource=resource_name(key.domain, key.subject),
             source=source,
@@ -112,42 +116,43 @@ class Wipes(ServicePart):
         )
         write_audit(proposal, record, domain=key.domain)
 
-    def _departing_node(self, facts: Facts, certificate: bytes) -> _DepartingNode:
-        """Returns the node to which a revoked certificate belongs. Its domain must be decided here."""
-        # The node may have been away for long, also during a rotation. A thief must not confirm its wipe.
+    def _departing_node(self, facts: Facts, certificate: bytes) -> _WipeTarget:
+        """Finds the node that owns a revoked certificate. This controller must be the node's master-of-record."""
+        # Accept a withdrawn CA, because the node may have been offline during a rotation, but not a compromised CA,
+        # which could forge the confirmation.
         withdrawn = self._authenticator.withdrawn_issuer(certificate)
-        former = withdrawn.certificate if withdrawn and withdrawn.stolen_ms is None else None
+        former_ca = withdrawn.certificate if withdrawn and withdrawn.stolen_ms is None else None
         try:
-            client = self._authenticator.of_presented(certificate, MAX_RECOVERY, former)
-        except ClientRejected as refusal:
-            if refusal.reason != Reason.REVOKED.value or refusal.client is None:
+            client = self._authenticator.of_presented(certificate, MAX_RECOVERY, former_ca)
+        except ClientRejected as rejection:
+            if rejection.reason != Reason.REVOKED.value or rejection.client is None:
                 raise
-            client = refusal.client
+            client = rejection.client
         else:
-            raise _not_ordered(client.principal)
+            raise _no_wipe_error(client.principal)
         node = find_node(facts, f"nodes/{client.identity.name}")
         own_id = self._replica.config.controller.id
         if node is None or not self._state.authority.is_decided_by(own_id, node.home.domain):
-            raise _not_ordered(client.principal)
-        # Another domain, or a person, can have a certificate with the same name.
+            raise _no_wipe_error(client.principal)
+        # A user, or a node in another domain, can have a certificate with the same name.
         if certificate_owner(facts, node.home.domain, node.subject) != (
             client.principal,
             client.identity.domain,
         ):
-            raise _not_ordered(client.principal)
-        began = decommission_start_ms(self._replica.histories.of(node.subject, LIFECYCLE))
-        return _DepartingNode(
+            raise _no_wipe_error(client.principal)
+        start_ms = decommission_start_ms(self._replica.histories.of(node.subject, LIFECYCLE))
+        return _WipeTarget(
             client.principal,
             Key(node.home.domain, node.subject, LIFECYCLE),
-            f"{node.home.domain}/{node.subject}/{began}",
+            f"{node.home.domain}/{node.subject}/{start_ms}",
             client,
         )
 
 
-def _is_open(facts: Facts, departing: _DepartingNode) -> bool:
-    recorded = departing.lifecycle.read(facts)
-    return recorded is not None and recorded.wipe_not_confirmed
+def _is_wipe_pending(facts: Facts, target: _WipeTarget) -> bool:
+    lifecycle = target.lifecycle.read(facts)
+    return lifecycle is not None and lifecycle.wipe_not_confirmed
 
 
-def _not_ordered(principal: str) -> EnrollmentRejected:
-    return EnrollmentRejected("WIPE_NOT_REQUESTED", f"{principal} is not to wipe itself")
+def _no_wipe_error(principal: str) -> EnrollmentRejected:
+    return EnrollmentRejected("WIPE_NOT_REQUESTED", f"no wipe is pending for {principal}")

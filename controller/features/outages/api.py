@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
-from controller.features.audit.reading import Cursor, parse_cursor
+from controller.features.audit.reading import AuditCursor, parse_cursor
 from controller.features.outages.consequences import add_consequences
 from controller.features.outages.decisions import DecisionReader
 from controller.features.outages.history import LinkHistory
@@ -201,10 +201,10 @@ class OutageService(ServicePart):
 async def _add_decisions(
     reply: outage_pb2.ExplainOutageResponse,
     decisions: DecisionReader,
-    after: Cursor | None,
+    after: AuditCursor | None,
     size: int,
     budget: PageBudget,
-) -> Cursor | None:
+) -> AuditCursor | None:
     """Fills a page with decisions. Returns the cursor for the next page, or None if this is the last page."""
     for scanned, cursor in enumerate(decisions.candidates(after)):
         try:
@@ -224,7 +224,7 @@ async def _add_decisions(
     return None
 
 
-def _parse_position(text: str) -> tuple[int, Cursor]:
+def _parse_position(text: str) -> tuple[int, AuditCursor]:
     """Parses a page position into a time within the outage and the previous page's last event. Raises
     `InvalidField`.
     """

@@ -10,7 +10,7 @@ import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping
 
-from controller.features.audit.reading import Cursor, entry_of
+from controller.features.audit.reading import AuditCursor, to_audit_entry
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import UNAUDITED_ASPECTS, add_changes
 from controller.fleet.audit.names import audit_resource_name
@@ -42,7 +42,7 @@ class DecisionReader:
         self._own_domain = replica.config.controller.domain
         self._domain, self._link, self._events = domain, link, events
 
-    def candidates(self, after: Cursor | None) -> Iterator[Cursor]:
+    def candidates(self, after: AuditCursor | None) -> Iterator[AuditCursor]:
         """Yields the events after a cursor that may be decisions, newest first, without reading the event log."""
         tree = self._state.authority
         upstream_controllers = {*tree.controllers_above(self._own_domain)} - {
@@ -62,12 +62,12 @@ class DecisionReader:
             *(self._of(stream_id, after) for stream_id in streams), key=lambda cursor: cursor.rank
         )
 
-    def _of(self, stream: StreamId, after: Cursor | None) -> Iterator[Cursor]:
+    def _of(self, stream: StreamId, after: AuditCursor | None) -> Iterator[AuditCursor]:
         stream_state, sequences = self._state.streams[stream], self._events[stream][::-1]
         index = stream_state.index
 
-        def cursor(sequence: int) -> Cursor:
-            return Cursor(index.made_by(index.run_of(sequence)), stream, sequence)
+        def cursor(sequence: int) -> AuditCursor:
+            return AuditCursor(index.made_by(index.run_of(sequence)), stream, sequence)
 
         def declarations_after(sequence: int) -> int:
             counts = index.counts_after(sequence)
@@ -87,7 +87,7 @@ class DecisionReader:
             yield from map(cursor, sequences[:1])
             sequences = sequences[1:]
 
-    async def at(self, cursor: Cursor) -> outage_pb2.OutageDecision | None:
+    async def at(self, cursor: AuditCursor) -> outage_pb2.OutageDecision | None:
         """Returns the decision at a cursor, or None if the event is not a relevant decision.
 
         Raises `ReadLimitExceeded` or `LogError`.
@@ -103,7 +103,7 @@ class DecisionReader:
         entry = (
             await self._derived(historical)
             if is_derived
-            else entry_of(stream, sequence, historical.event)
+            else to_audit_entry(stream, sequence, historical.event)
         )
         if entry is None or not (is_derived or _is_change(entry.record)):
             return None

@@ -1,4 +1,4 @@
-"""The replicas of this controller: who they are, what they copy, and what agents and children are told about them."""
+"""High availability: replica membership, liveness, content replication, and address advertisement."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from controller.eventlog.local_log import is_shared
 from controller.features.replicas.api import ReplicaMethods
 from controller.features.replicas.availability import AvailabilityMonitor
 from controller.features.replicas.content import ContentMethods
-from controller.features.replicas.copying import Copying
+from controller.features.replicas.copying import ContentReplicator
 from controller.features.replicas.reconciler import ReplicaReconciler
 from controller.fleet.attention.signals import AvailabilitySignal, ContentReplicationSignal
 from controller.replica.directory import ReplicaDirectory
@@ -17,7 +17,7 @@ from souverix.v1 import replica_pb2
 
 
 def install(host: Host) -> None:
-    """Registers this replica, lists all replicas, copies their content, and tells their addresses over the links."""
+    """Registers this replica, and starts replica monitoring, content replication and address advertisement."""
     directory = ReplicaDirectory(host.replica)
     host.run_always(directory)
     listeners = (host.node_links.links.advertise, host.links.advertise)
@@ -31,11 +31,11 @@ def install(host: Host) -> None:
     host.add_gauges(availability.gauges)
     host.serve(replica_pb2, ReplicaMethods(host.replica, directory, content, availability))
     if is_shared(host.config):
-        copying = Copying(
+        replicator = ContentReplicator(
             host.replica, directory, host.blobs, host.payloads, host.issuer, host.links.feeds
         )
-        host.run_always(copying)
-        host.before_serving(copying.begin)
+        host.run_always(replicator)
+        host.before_serving(replicator.begin)
         host.signals.provide(ContentReplicationSignal, content.signals)
         if isinstance(host.replica.log, ArchivedLog):
-            host.replica.log.complete_from(copying.segment)
+            host.replica.log.complete_from(replicator.segment)

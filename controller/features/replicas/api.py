@@ -1,4 +1,4 @@
-"""ReplicaService: lists the replicas of this controller, and removes one."""
+"""ReplicaService: lists and deletes this controller's replicas."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from souverix.v1 import replica_pb2
 
 
 class ReplicaMethods(ServicePart):
-    """The methods of one replica."""
+    """Implements the ReplicaService RPCs."""
 
     def __init__(
         self,
@@ -35,42 +35,56 @@ class ReplicaMethods(ServicePart):
     ) -> replica_pb2.ListReplicasResponse:
         """Returns the replicas with their liveness, and the remaining fault tolerance."""
         response = await self._availability.observe()
-        lacking = self._content.lacking()
-        for each in response.replicas:
-            each.missing_content = lacking.get(each.id, "")
+        missing_content = self._content.lacking()
+        for replica in response.replicas:
+            replica.missing_content = missing_content.get(replica.id, "")
         return response
 
     async def delete_replica(
         self, request: replica_pb2.DeleteReplicaRequest, caller: Caller
     ) -> replica_pb2.DeleteReplicaResponse:
-        """Removes a replica. Raises `InvalidField`, `NotFound`, `WrongState`, `WriteOutcomeUnknown`, `LogError`."""
+        """Removes a replica and its etcd member, if it has one.
+
+        Raises:
+            InvalidField: If no replica is specified.
+            NotFound: If the replica does not exist.
+            WrongState: If the replica is the leader, or etcd rejects the member's removal.
+            WriteOutcomeUnknown: If the removal may have partially taken effect.
+            LogError: If the replica directory cannot be read.
+        """
         journal, config, etcd = self._replica.journal(), self._replica.config, self._directory.etcd
         name = request.replica
         if not name:
             raise InvalidField("replica", "is required")
         if name == config.controller.replica:
-            raise WrongState(f"{name} is the leader: stop it first, and ask another replica")
-        found = (await self._directory.read()).get(name)
-        if etcd is None or found is None:
+            raise WrongState(
+                f"cannot delete replica {name} while it is the leader; stop it, then send the request to "
+                "another replica"
+            )
+        entry = (await self._directory.read()).get(name)
+        if etcd is None or entry is None:
             raise NotFound(f"{config.controller.id} has no replica {name[:63]!r}")
-        if found.member_address:
+        if entry.member_address:
             try:
-                await etcd.remove_member(found.member_address)
+                await etcd.remove_member(entry.member_address)
             except OutcomeUnknown as error:
                 raise WriteOutcomeUnknown(
                     f"etcd did not confirm the removal of {name}: {error}"
                 ) from error
             except LogError as error:
                 raise WrongState(
-                    f"etcd has not removed the member of {name} ({error}); start the other replicas, and try again"
+                    f"failed to remove the etcd member of replica {name}: {error}; start the other "
+                    "replicas and retry"
                 ) from error
         record = caller.audit_record(
             "souverix.v1.ReplicaService/DeleteReplica",
             resource=f"controllers/{config.controller.id}",
             changes=[{"field": "replica", "old_value": name}],
-            details={"replica": name, "address": found.address},
+            details={"replica": name, "address": entry.address},
         )
         with partial_write(f"the removal of {name}"):
-            await journal.submit(lambda p: write_audit(p, record, domain=self._own_domain))
+            await journal.submit(
+                lambda proposal: write_audit(proposal, record, domain=self._own_domain)
+            )
             await etcd.delete(name)
         return replica_pb2.DeleteReplicaResponse()

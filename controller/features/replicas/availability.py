@@ -25,7 +25,7 @@ from souverix.v1.replica_pb2 import LIVENESS_DOWN, LIVENESS_UP, ListReplicasResp
 
 POLL_INTERVAL_S = 5.0
 
-#: After this time, etcd counts as unreachable. It is shorter than a client's default timeout.
+#: Timeout after which etcd is considered unreachable. Shorter than the default client timeout.
 READ_TIMEOUT_S = 5.0
 
 #: How long a replica or endpoint must be down before it needs attention, so that a quick restart raises no item.
@@ -40,7 +40,7 @@ class AvailabilityMonitor:
         self._directory = directory
         self._endpoints: Mapping[str, EndpointHealth] = {}
         self._last_known = ListReplicasResponse(replicas=[directory.own])
-        #: Monotonic times, by replica ID or endpoint address.
+        #: When each replica (by ID) or endpoint (by address) was first seen down, in monotonic seconds.
         self._down_since_s: dict[str, float] = {}
         self._is_current = False
 
@@ -65,9 +65,9 @@ class AvailabilityMonitor:
         except (LogError, TimeoutError):
             self._is_current = False
             view = ListReplicasResponse(replicas=self._last_known.replicas)
-            for each in view.replicas:
-                each.ClearField("liveness")
-                each.ClearField("is_leader")
+            for replica in view.replicas:
+                replica.ClearField("liveness")
+                replica.ClearField("is_leader")
         else:
             self._is_current = True
             self._last_known.CopyFrom(view)
@@ -78,7 +78,9 @@ class AvailabilityMonitor:
             for address, health in self._endpoints.items()
         )
         # A replica that was down keeps its attention item until it is known to have recovered.
-        down = [each.id for each in self._last_known.replicas if each.liveness == LIVENESS_DOWN]
+        down = [
+            replica.id for replica in self._last_known.replicas if replica.liveness == LIVENESS_DOWN
+        ]
         down += [address for address, health in self._endpoints.items() if not health.is_up]
         self._down_since_s = {name: self._down_since_s.get(name, time.monotonic()) for name in down}
         return view
@@ -89,7 +91,7 @@ class AvailabilityMonitor:
         down = [name for name, since_s in self._down_since_s.items() if since_s <= cutoff_s]
         is_known = self._is_current and view.HasField("fault_tolerance")
         yield AvailabilitySignal(
-            down_replicas=[each.id for each in view.replicas if each.id in down],
+            down_replicas=[replica.id for replica in view.replicas if replica.id in down],
             down_endpoints=[name for name in down if name in self._endpoints],
             fault_tolerance=view.fault_tolerance if is_known else None,
         )
@@ -97,18 +99,18 @@ class AvailabilityMonitor:
     def gauges(self) -> Iterator[catalogue.GaugeValue]:
         """Yields the liveness of each replica, if it is known."""
         if self._is_current:
-            for each in self._last_known.replicas:
-                yield catalogue.REPLICA_UP, int(each.liveness == LIVENESS_UP), each.id
+            for replica in self._last_known.replicas:
+                yield catalogue.REPLICA_UP, int(replica.liveness == LIVENESS_UP), replica.id
 
     async def _read(self) -> ListReplicasResponse:
         etcd = self._directory.etcd
         view = ListReplicasResponse(replicas=(await self._directory.read()).values())
         live = await self._directory.live_replicas()
         leader = (await self._replica.log.current_leader() or "").partition("@")[0]
-        for each in view.replicas:
-            each.liveness = LIVENESS_UP if each.id in live else LIVENESS_DOWN
-            each.is_leader = each.id == leader
-        spare_replicas = sum(each.id in live for each in view.replicas) - 1
+        for replica in view.replicas:
+            replica.liveness = LIVENESS_UP if replica.id in live else LIVENESS_DOWN
+            replica.is_leader = replica.id == leader
+        spare_replicas = sum(replica.id in live for replica in view.replicas) - 1
         spare_voters = 0 if etcd is None else await self._read_members(etcd, view.replicas)
         if spare_voters is not None:
             view.fault_tolerance = min(spare_replicas, spare_voters)
@@ -125,16 +127,18 @@ class AvailabilityMonitor:
                 return spare_external_voters((await etcd.members()).values(), self._endpoints)
             return None
         members, healthy = await etcd.members(), 0
-        for each in replicas:
-            if (member := members.get(each.member_address)) is None:
-                each.member_state = replica_pb2.MEMBER_STATE_ABSENT
+        for replica in replicas:
+            if (member := members.get(replica.member_address)) is None:
+                replica.member_state = replica_pb2.MEMBER_STATE_ABSENT
             elif member.isLearner:
-                each.member_state = replica_pb2.MEMBER_STATE_LEARNER
+                replica.member_state = replica_pb2.MEMBER_STATE_LEARNER
             else:
-                each.member_state = replica_pb2.MEMBER_STATE_VOTER
+                replica.member_state = replica_pb2.MEMBER_STATE_VOTER
                 # A replica renews its lease through its own member, which proves that both work.
-                healthy += each.liveness == LIVENESS_UP
-        return _beyond_quorum(healthy, sum(not each.isLearner for each in members.values()))
+                healthy += replica.liveness == LIVENESS_UP
+        return _count_spare_voters(
+            healthy, sum(not etcd_member.isLearner for etcd_member in members.values())
+        )
 
 
 def spare_external_voters(
@@ -144,16 +148,17 @@ def spare_external_voters(
 
     A voter is healthy if it has answered at an endpoint, and down if an endpoint among its client URLs has failed.
     """
-    answered = {health.member_id for health in endpoints.values()}
-    failed = {address for address, health in endpoints.items() if not health.is_up}
+    responding_ids = {health.member_id for health in endpoints.values()}
+    failed_addresses = {address for address, health in endpoints.items() if not health.is_up}
     voters = [member for member in members if not member.isLearner]
-    silent = [voter for voter in voters if voter.ID not in answered]
+    unresponsive_voters = [voter for voter in voters if voter.ID not in responding_ids]
     if not voters or any(
-        failed.isdisjoint(url.rpartition("://")[2] for url in voter.clientURLs) for voter in silent
+        failed_addresses.isdisjoint(url.rpartition("://")[2] for url in voter.clientURLs)
+        for voter in unresponsive_voters
     ):
         return None
-    return _beyond_quorum(len(voters) - len(silent), len(voters))
+    return _count_spare_voters(len(voters) - len(unresponsive_voters), len(voters))
 
 
-def _beyond_quorum(healthy: int, voters: int) -> int:
+def _count_spare_voters(healthy: int, voters: int) -> int:
     return max(0, healthy - (voters // 2 + 1))

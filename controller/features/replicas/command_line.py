@@ -20,7 +20,7 @@ from controller.readmodel.store.connections import StoreInUse
 from souverix.settings.addresses import join_host_port, parse_host
 from souverix.trust.durable_files import sync_directory, write_durably
 
-#: Commits between two lines about the progress: about ten seconds of work.
+#: Number of commits between progress messages (about ten seconds of work).
 PROGRESS_COMMITS = 50_000
 
 
@@ -30,18 +30,22 @@ PROGRESS_COMMITS = 50_000
     "--member-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help="Move it to an etcd cluster that the replicas run themselves, and write that into [log]. Its members reach "
-    "each other at this port, such as 7445.",
+    help="Move the log to an etcd cluster that the replicas run themselves, and update [log] in the "
+    "configuration file. PORT is the etcd peer port, such as 7445.",
 )
 @click.option(
-    "--etcd-binary", default=None, help="etcd to start where no endpoints are configured."
+    "--etcd-binary",
+    default=None,
+    help="Path to the etcd binary, used if no external endpoints are configured.",
 )
 def move_log_command(path: Path, member_port: int | None, etcd_binary: str | None) -> None:
-    """Move the log from SQLite, or from the controller's own single etcd, to an etcd that replicas can share.
+    """Move the event log to an etcd cluster that several replicas can share.
 
-    Stop the controller first. Give --member-port, or write the endpoints of your etcd into [log]. The copy is verified,
-    and the old log cannot be served afterwards. A prefix that holds another log is refused. Repeat the command if it
-    was interrupted.
+    The source is SQLite or the controller's single-member etcd. Stop the controller first. Then either pass
+    --member-port, or set log.endpoints to use your own etcd cluster.
+
+    The copy is verified, and the old log is then disabled. The command fails if the etcd prefix already contains a
+    different log. If it is interrupted, run it again.
 
     \b
     souverix-controller move-log --config /etc/souverix/zone-1.toml --member-port 7445
@@ -53,12 +57,12 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
         nonlocal copied
         copied += commits
         if copied % PROGRESS_COMMITS < commits:
-            click.echo(f"{copied} commits are copied", err=True)
+            click.echo(f"copied {copied} commits", err=True)
 
     try:
         config = load_config(path)
         changes = _member_settings(config, member_port) if member_port else {}
-        # Prepared first: nothing may fail between the move and these settings.
+        # Prepare the new configuration first, so that this step cannot fail after the log has moved.
         text = with_settings(path.read_text(), {"log": changes}) if changes else ""
         binary = etcd_binary or config.log.etcd_binary
         log = dataclasses.replace(config.log, etcd_binary=binary, **changes)  # type: ignore[arg-type]
@@ -66,37 +70,41 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
         with find_service(path).as_user():
             moved = asyncio.run(move_log(dataclasses.replace(config, log=log), progress))
         if changes:
-            _replace(path.resolve(), text)
+            _replace_file(path.resolve(), text)
     except StoreInUse:
-        click.echo("souverix-controller: the controller runs: stop it first", err=True)
+        click.echo("souverix-controller: the controller is running; stop it first", err=True)
         sys.exit(1)
     except (ConfigError, LogError, OSError) as error:
         click.echo(f"souverix-controller: {error}", err=True)
         sys.exit(1)
     click.echo(
-        f"the log is in etcd, verified up to commit {moved.heads[1].next_offset}. Start the controller; then "
-        f"{data_dir / moved.source}{MOVED_SUFFIX} can be deleted"
+        f"moved the log to etcd and verified it up to commit {moved.heads[1].next_offset}. After "
+        f"starting the controller, you can delete {data_dir / moved.source}{MOVED_SUFFIX}"
     )
 
 
 def _member_settings(config: ControllerConfig, port: int) -> dict[str, str]:
-    """Returns the settings of [log] for a member. Raises `ConfigError`."""
+    """Returns the [log] settings for running an etcd member. Raises `ConfigError` if they conflict with `config`."""
     host = parse_host(config.listen.advertised(config.listen.address))
     if not host:
-        raise ConfigError("set listen.host to the name by which the other replicas reach this one")
+        raise ConfigError(
+            "set listen.host to a host name or IP address that the other replicas can reach"
+        )
     if config.log.endpoints:
-        raise ConfigError("[log] names the endpoints of an etcd: leave them out, or --member-port")
+        raise ConfigError("--member-port cannot be used when log.endpoints is set")
     address = join_host_port(host, str(port))
     if config.log.member_address not in ("", address):
-        raise ConfigError(f"log.member_address is {config.log.member_address}, and cannot change")
+        raise ConfigError(
+            f"log.member_address is already set to {config.log.member_address} and cannot be changed"
+        )
     return {"kind": "etcd", "member_address": address}
 
 
-def _replace(path: Path, text: str) -> None:
-    """Replaces the content of a file, and keeps its owner and mode. Raises `OSError`."""
-    before, draft = path.stat(), path.with_name(f".{path.name}.new")
-    write_durably(draft, text.encode())
-    os.chown(draft, before.st_uid, before.st_gid)
-    draft.chmod(before.st_mode & 0o777)
-    draft.replace(path)
+def _replace_file(path: Path, text: str) -> None:
+    """Atomically replaces a file's contents, preserving its owner and mode. Raises `OSError` on failure."""
+    old_stat, temp_path = path.stat(), path.with_name(f".{path.name}.new")
+    write_durably(temp_path, text.encode())
+    os.chown(temp_path, old_stat.st_uid, old_stat.st_gid)
+    temp_path.chmod(old_stat.st_mode & 0o777)
+    temp_path.replace(path)
     sync_directory(path.parent)

@@ -1,4 +1,4 @@
-"""ContentService: gives the other replicas what is not in the log. `copying.py` is the caller."""
+"""ContentService: serves blobs, payloads and log archive segments to this controller's other replicas."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ from federation.errors import InvalidField, NotFound, WrongState
 from souverix.internal.v1 import content_pb2
 from souverix.payloads.files import PIECE_BYTES, on_disk
 
-#: Seconds for which a replica may lack content before it needs attention: longer than a restart.
+#: How long a replica may be missing content before an attention item is raised. Longer than a restart takes.
 NOTICE_AFTER_S = 120.0
 
 
 class ContentMethods(ServicePart):
-    """The content of one replica. The methods raise `AccessDenied` for all but its controller."""
+    """Implements the ContentService RPCs. They raise `AccessDenied` unless the caller is a replica of this
+    controller.
+    """
 
     def __init__(
         self, replica: Replica, blobs: BlobStore, payloads: ReplicatedPayloads, feeds: FeedExchange
@@ -41,21 +43,26 @@ class ContentMethods(ServicePart):
         }
 
     def lacking(self, for_s: float = 0.0) -> dict[str, str]:
-        """Returns the other replicas that are not known to have all that is here, each with the reason."""
+        """Returns the replicas that may have been missing content for at least `for_s` seconds, with the reasons."""
         return self._blobs.additions.lacking(for_s) | self._payloads.additions.lacking(for_s)
 
     def signals(self) -> Iterator[ContentReplicationSignal]:
-        """Yields the replicas that have lacked content for long."""
+        """Yields a signal for each replica that has been missing content for at least `NOTICE_AFTER_S`."""
         for replica, reason in self.lacking(NOTICE_AFTER_S).items():
             yield ContentReplicationSignal(replica, reason)
 
     async def get_additions(
         self, request: content_pb2.GetAdditionsRequest, caller: Caller
     ) -> content_pb2.GetAdditionsResponse:
-        """Returns the next additions to a store. Raises `WrongState`, `InvalidField`."""
+        """Returns the content added to a store since the caller's last position.
+
+        Raises `WrongState` if the request was meant for another replica, or `InvalidField` if the store is invalid.
+        """
         self._admit(caller)
-        if request.source != (own := self._replica.config.controller.replica):
-            raise WrongState(f"replica {own} answers at this address: set listen.host at each one")
+        if request.source != (own_replica := self._replica.config.controller.replica):
+            raise WrongState(
+                f"the request was meant for another replica but reached {own_replica}; set listen.host on every replica"
+            )
         if request.store not in self._additions:
             raise InvalidField("store", "is required")
         self._heard(request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS)
@@ -66,7 +73,7 @@ class ContentMethods(ServicePart):
     async def download_index(
         self, request: content_pb2.DownloadIndexRequest, caller: Caller
     ) -> AsyncIterator[content_pb2.DownloadIndexResponse]:
-        """Yields all items of a store. Raises `OSError`."""
+        """Streams the full index of a content store. Raises `OSError` if the store cannot be read."""
         self._admit(caller)
         async for items in self._index(request.store):
             for start in range(0, len(items), PAGE_ITEMS):
@@ -75,55 +82,65 @@ class ContentMethods(ServicePart):
     async def download_content(
         self, request: content_pb2.DownloadContentRequest, caller: Caller
     ) -> AsyncIterator[content_pb2.DownloadContentResponse]:
-        """Yields a file in pieces. Raises `NotFound`, `PayloadError`, `LogError`, `OSError`."""
+        """Streams a payload, blob chunk or archive segment.
+
+        Raises `NotFound` if this replica does not have it, and `PayloadError`, `LogError` or `OSError` if it cannot be
+        read.
+        """
         self._admit(caller)
         self._heard(request.replica, for_blobs=bool(request.chunk))
         if request.payload and (await self._payloads.stat(request.payload)).uploaded:
-            async with aclosing(self._payloads.read(request.payload, request.offset)) as pieces:
-                async for _, data, size_bytes in pieces:
+            async with aclosing(self._payloads.read(request.payload, request.offset)) as chunks:
+                async for _, data, size_bytes in chunks:
                     self._heard(request.replica, for_blobs=False)
                     yield content_pb2.DownloadContentResponse(data=data, size_bytes=size_bytes)
             return
         data = await self._small_file(request)
         for start in range(0, len(data), PIECE_BYTES):
-            piece = data[start : start + PIECE_BYTES]
-            yield content_pb2.DownloadContentResponse(data=piece, size_bytes=len(data))
+            chunk = data[start : start + PIECE_BYTES]
+            yield content_pb2.DownloadContentResponse(data=chunk, size_bytes=len(data))
 
     async def _small_file(self, request: content_pb2.DownloadContentRequest) -> bytes:
         log = self._replica.log
         if (
             request.HasField("commit")
             and isinstance(log, ArchivedLog)
-            and (found := await log.file_at(request.commit))
+            and (segment := await log.file_at(request.commit))
         ):
-            return found[1]
+            return segment[1]
         with suppress(ChunkMissing, InvalidChunk):
             return await self._blobs.get(request.chunk)
-        raise NotFound("this replica does not have the file")
+        raise NotFound("the requested content is not stored on this replica")
 
     async def _index(self, store: int) -> AsyncIterator[list[Item]]:
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
             yield await on_disk(self._payloads.index)
             return
-        # In parts, so that neither memory nor the thread of the owners is taken for long.
+        # Scan by digest prefix to limit memory use and avoid blocking the blob owner index for long.
         for prefix in (f"{digit:x}?" for digit in range(16)):
             digests = await asyncio.to_thread(self._blobs.digests, prefix)
-            chunks = [Item(kind=content_pb2.CONTENT_KIND_CHUNK, digest=each) for each in digests]
+            chunks = [
+                Item(kind=content_pb2.CONTENT_KIND_CHUNK, digest=digest) for digest in digests
+            ]
             yield [*chunks, *await self._blobs.owners.index(prefix)]
 
     def _admit(self, caller: Caller) -> None:
-        """Without TLS, a replica gives no name."""
-        own = (f"controller:{self._replica.config.controller.id}", self._own_domain)
-        expected = own if self._replica.credentials is not None else (ANONYMOUS, "")
+        """Raises `AccessDenied` unless the caller is a replica of this controller. Without TLS, replicas are
+        anonymous.
+        """
+        own_identity = (f"controller:{self._replica.config.controller.id}", self._own_domain)
+        expected = own_identity if self._replica.credentials is not None else (ANONYMOUS, "")
         if (caller.principal, caller.issued_by) != expected:
             raise AccessDenied(
-                f"{caller.principal} is no replica of this controller", principal=caller.principal
+                f"{caller.principal} is not a replica of this controller",
+                principal=caller.principal,
             )
 
     def _heard(self, replica: str, *, for_blobs: bool) -> None:
-        """Notes that a replica is alive.
+        """Records that a replica is alive.
 
-        For payloads any call counts: to store a large one takes long. Reports must not wait for a disk that hangs.
+        Any RPC proves liveness for payload replication, because storing a large payload takes a long time. Only blob
+        RPCs do so for blob replication, so that node reports are not delayed by a replica with a hung disk.
         """
         self._payloads.additions.heard(replica)
         if for_blobs:

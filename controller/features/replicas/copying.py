@@ -1,7 +1,7 @@
-"""Copies blobs, payloads and files of the archive from the other replicas (decision 134).
+"""Replicates blobs, payloads and log archive segments, which are stored on local disks rather than in etcd.
 
-Every replica follows every other one. It asks for the latest additions, and its next question confirms them. Whenever
-it may have missed some, it also goes through the other's whole index. Everything is verified by its digest.
+Each replica polls every other replica for new content, and each request acknowledges the previous response. A replica
+that may have missed additions also scans the source's full index. All content is verified against its digest.
 """
 
 from __future__ import annotations
@@ -38,25 +38,26 @@ from souverix.trust.keys import new_tls_key
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between two reads of the directory, and between two attempts to reach a replica.
+#: Interval between replica directory reads and between connection attempts, in seconds.
 INTERVAL_S = 1.0
 
-#: Pause in seconds after content could not be stored. The next attempt transfers it again.
+#: Delay before downloading content again after it could not be stored, in seconds.
 STORE_RETRY_S = 5.0
 
-#: Longest wait for a connection, in seconds: replicas are near each other.
+#: Connection timeout, in seconds. Replicas are expected to have low latency to each other.
 CONNECT_TIMEOUT_S = 5.0
 
-#: Longest wait for a message, in seconds. To continue a payload, its sender first reads all that is before.
-SILENCE_S = 60.0
+#: Timeout for each message, in seconds. It is long because a sender that resumes a payload first rereads the part
+#: already sent.
+MESSAGE_TIMEOUT_S = 60.0
 
 _STORES = (content_pb2.CONTENT_STORE_BLOBS, content_pb2.CONTENT_STORE_PAYLOADS)
 _LINK_ERRORS = (grpc.aio.AioRpcError, TimeoutError)
 _STORE_ERRORS = (BlobStoreError, PayloadError, OSError)
 
 
-class Copying:
-    """The copying at one replica. `issuer` is None if the controller holds no authority."""
+class ContentReplicator:
+    """Copies content from the other replicas to this replica. `issuer` is None if the controller has no CA."""
 
     def __init__(
         self,
@@ -76,167 +77,188 @@ class Copying:
         self._issuer = issuer
 
     async def run(self) -> None:
-        """Follows the replicas in the directory, until cancelled."""
+        """Runs one replication task per store for each other replica in the directory, until cancelled."""
         await self._replica.replayed()
-        following: dict[tuple[str, str, int], asyncio.Task[None]] = {}
+        followers: dict[tuple[str, str, int], asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._complete_archive())
             while True:
-                with suppress(LogError):  # Others report a log that is out of reach.
-                    others = await self._others()
-                    wanted = {(*each, store) for each in others.items() for store in _STORES}
-                    await cancel_and_wait(*map(following.pop, following.keys() - wanted))
-                    for key in wanted - following.keys():
-                        following[key] = tasks.create_task(self._follow(*key))
+                with suppress(LogError):  # An unavailable log store is reported elsewhere.
+                    peers = await self._others()
+                    desired_keys = {(*peer, store) for peer in peers.items() for store in _STORES}
+                    await cancel_and_wait(*map(followers.pop, followers.keys() - desired_keys))
+                    for key in desired_keys - followers.keys():
+                        followers[key] = tasks.create_task(self._follow(*key))
                 await asyncio.sleep(INTERVAL_S)
 
     async def begin(self) -> None:
-        """Learns of the other replicas, so that the first upload waits for them, too."""
+        """Discovers the other replicas before serving starts, so that even the first upload waits for replication."""
         with suppress(LogError):
             await self._others()
 
     async def _others(self) -> dict[str, str]:
-        """Returns the addresses of the other replicas, and expects them to copy. Raises `LogError`."""
+        """Reads the other replicas' addresses by ID, and registers those replicas as replication targets.
+
+        Raises `LogError` if the replica directory cannot be read.
+        """
         replicas = (await self._directory.read()).values()
-        others = {each.id: each.address or each.local_address for each in replicas}
-        del others[self._own]
+        peers = {replica.id: replica.address or replica.local_address for replica in replicas}
+        del peers[self._own]
         for additions in (self._blobs.additions, self._payloads.additions):
-            additions.expect(others)
-        self._feeds.expect(others)
-        return others
+            additions.expect(peers)
+        self._feeds.expect(peers)
+        return peers
 
     async def segment(self, commit: int) -> bytes | None:
-        """Returns the file of another replica's archive that holds a commit, or None. Raises `LogError`."""
+        """Downloads the archive segment that contains `commit` from another replica. Returns None if none provides it.
+
+        Raises `LogError` if the replica directory cannot be read.
+        """
         for address in filter(None, (await self._others()).values()):
             await self._replica.keys.fetch()
             with suppress(*_LINK_ERRORS, PayloadAbsent):
-                async with Dialer(OPTIONS) as dialer, await self._open(dialer, address) as opened:
-                    stub = content_pb2_grpc.ContentServiceStub(opened.channel)
+                async with (
+                    Dialer(OPTIONS) as dialer,
+                    await self._open(dialer, address) as connection,
+                ):
+                    stub = content_pb2_grpc.ContentServiceStub(connection.channel)
                     return await self._whole(stub, commit=commit)
         return None
 
     async def _complete_archive(self) -> None:
-        """Fetches the history that a replay has not needed, too: its other copies may be lost."""
+        """Downloads the older archive segments that replay did not need, in case the other replicas lose their
+        copies.
+        """
         log = self._replica.log
         while isinstance(log, ArchivedLog):
             with suppress(LogError):
                 await log.fetch_back_to(0)
-            await asyncio.sleep(SILENCE_S)
+            await asyncio.sleep(MESSAGE_TIMEOUT_S)
 
     async def _open(self, dialer: Dialer, address: str) -> Connection:
-        own = await self._credentials()
-        tls = ClientTls.of(own, own.controller_name()) if own else None
+        credentials = await self._credentials()
+        tls = ClientTls.of(credentials, credentials.controller_name()) if credentials else None
         return await dialer.open([address], tls, CONNECT_TIMEOUT_S)
 
     def _loaded_credentials(self) -> Credentials | None:
         return self._replica.credentials.current if self._replica.credentials else None
 
     async def _credentials(self) -> Credentials | None:
-        """Returns the own credentials; or, if a rotation has left them behind, some that are made for one connection.
+        """Returns this replica's TLS credentials, or temporary credentials if it has missed a CA rotation.
 
-        A replica learns of a rotation from the log. After a long absence, it needs the archive of another to read that.
+        A replica learns about rotations from the log, but after a long outage it must first connect to another replica
+        to download that part of the log.
         """
-        own = self._loaded_credentials()
-        if own is None or self._issuer is None or self._replica.keys.store.get(CA_ENTRY) is None:
-            return own
-        with suppress(CaUnavailable, TrustError):  # The renewal reports these.
+        current = self._loaded_credentials()
+        if (
+            current is None
+            or self._issuer is None
+            or self._replica.keys.store.get(CA_ENTRY) is None
+        ):
+            return current
+        with suppress(CaUnavailable, TrustError):  # The certificate renewer reports these errors.
             chain = self._issuer.authority().certificates
-            if chain != own.authorities:
-                key, roots = new_tls_key(), tuple(dict.fromkeys((*own.roots, chain[-1])))
-                issued = await self._issuer.sign(self._issuer.issue_own, key.public_key())
-                return Credentials(key, issued, roots)
-        return own
+            if chain != current.authorities:
+                key, roots = new_tls_key(), tuple(dict.fromkeys((*current.roots, chain[-1])))
+                certificates = await self._issuer.sign(self._issuer.issue_own, key.public_key())
+                return Credentials(key, certificates, roots)
+        return current
 
     async def _follow(self, source: str, address: str, store: Any) -> None:
-        """Copies one store of a replica, until cancelled."""
+        """Replicates one store from the `source` replica until cancelled, reconnecting after errors."""
         request = content_pb2.GetAdditionsRequest(replica=self._own, source=source, store=store)
-        logged = ""
+        logged_error = ""
         while address:
-            pause_s, problem = INTERVAL_S, ""
+            retry_delay_s, problem = INTERVAL_S, ""
             credentials = self._loaded_credentials()
             try:
-                async with Dialer(OPTIONS) as dialer, await self._open(dialer, address) as opened:
-                    stub = content_pb2_grpc.ContentServiceStub(opened.channel)
+                async with (
+                    Dialer(OPTIONS) as dialer,
+                    await self._open(dialer, address) as connection,
+                ):
+                    stub = content_pb2_grpc.ContentServiceStub(connection.channel)
                     try:
                         await self._copy_additions(stub, request, credentials)
-                        continue  # Reconnect at once with the renewed certificate.
+                        continue  # Reconnect immediately with the renewed certificate.
                     except _LINK_ERRORS:
                         raise
                     except _STORE_ERRORS as error:
-                        pause_s, problem = STORE_RETRY_S, str(error)
+                        retry_delay_s, problem = STORE_RETRY_S, str(error)
                         request.problem = problem
-                        await stub.GetAdditions(request, timeout=SILENCE_S)
+                        await stub.GetAdditions(request, timeout=MESSAGE_TIMEOUT_S)
             except _LINK_ERRORS as error:
-                problem = _problem_of(error)
-            if problem != logged:
-                logged = problem
+                problem = _format_link_error(error)
+            if problem != logged_error:
+                logged_error = problem
                 fields = {"source": source, "error": problem}
                 _log.warning("failed to copy from another replica", extra=fields)
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(retry_delay_s)
 
     async def _copy_additions(
         self, stub: Any, request: content_pb2.GetAdditionsRequest, credentials: Credentials | None
     ) -> None:
-        """Runs until an error, or until `credentials` have been renewed and no index is being copied.
+        """Copies new content until an error occurs, or until `credentials` are renewed and no index scan is running.
 
-        `request` keeps the progress, for the next connection.
+        Progress is stored in `request`, so that the next connection can resume from it.
         """
-        indexing: asyncio.Task[None] | None = None
+        index_task: asyncio.Task[None] | None = None
         try:
-            while indexing is not None or self._loaded_credentials() is credentials:
-                reply = await stub.GetAdditions(request, timeout=SILENCE_S)
+            while index_task is not None or self._loaded_credentials() is credentials:
+                reply = await stub.GetAdditions(request, timeout=MESSAGE_TIMEOUT_S)
                 self._feeds.heard(request.source, reply.feed_stamp)
-                if reply.has_gap or (indexing is None and not request.has_index):
-                    await cancel_and_wait(*filter(None, [indexing]))
+                if reply.has_gap or (index_task is None and not request.has_index):
+                    await cancel_and_wait(*filter(None, [index_task]))
                     request.has_index = False
-                    indexing = asyncio.create_task(
+                    index_task = asyncio.create_task(
                         self._copy_index(stub, request.source, request.store)
                     )
                 try:
                     await self._copy(stub, request.store, reply.items)
                 except _LINK_ERRORS as error:
-                    # It may fail again and again, and uploads there must not wait for ever.
-                    request.problem = _problem_of(error)
+                    # Report the error to the source, so that its uploads do not wait forever if the failure persists.
+                    request.problem = _format_link_error(error)
                     raise
                 request.epoch, request.position = reply.epoch, reply.position
-                if indexing is not None and indexing.done():
-                    indexed, indexing = indexing, None
-                    indexed.result()
+                if index_task is not None and index_task.done():
+                    finished_task, index_task = index_task, None
+                    finished_task.result()
                     request.has_index = True
                 request.problem = ""
         finally:
-            await cancel_and_wait(*filter(None, [indexing]))
+            await cancel_and_wait(*filter(None, [index_task]))
 
     async def _copy_index(self, stub: Any, source: str, store: Any) -> None:
         call = stub.DownloadIndex(content_pb2.DownloadIndexRequest(store=store))
-        async with aclosing(_messages(call)) as pages:
+        async with aclosing(_read_with_timeout(call)) as pages:
             async for page in pages:
                 await self._copy(stub, store, page.items)
         is_payloads = store == content_pb2.CONTENT_STORE_PAYLOADS
         (self._payloads if is_payloads else self._blobs).additions.note_compared(source)
 
     async def _copy(self, stub: Any, store: int, items: Sequence[Item]) -> None:
-        def payload(digest: str, offset: int) -> Pieces:
+        def download_payload(digest: str, offset: int) -> Pieces:
             return self._pieces(stub, payload=digest, offset=offset)
 
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
             for item in sort_deletions_first(items):
-                await self._payloads.copy(item, payload)
+                await self._payloads.copy(item, download_payload)
         elif items:
-            chunks = [each.digest for each in items if each.kind == content_pb2.CONTENT_KIND_CHUNK]
+            chunks = [
+                entry.digest for entry in items if entry.kind == content_pb2.CONTENT_KIND_CHUNK
+            ]
             for digest in await self._blobs.missing(chunks):
-                with suppress(PayloadAbsent):  # It was damaged there.
+                with suppress(PayloadAbsent):  # The source's copy was corrupt.
                     await self._blobs.put(digest, await self._whole(stub, chunk=digest))
             await self._blobs.owners.copy(items)
 
     async def _whole(self, stub: Any, **file: Any) -> bytes:
-        return b"".join([piece.data async for piece in self._pieces(stub, **file)])
+        return b"".join([chunk.data async for chunk in self._pieces(stub, **file)])
 
     async def _pieces(self, stub: Any, **file: Any) -> Pieces:
-        """Raises `PayloadAbsent` if the replica does not have the file."""
+        """Downloads a file in chunks. Raises `PayloadAbsent` if the source replica does not have it."""
         call = stub.DownloadContent(content_pb2.DownloadContentRequest(replica=self._own, **file))
         try:
-            async with aclosing(_messages(call)) as messages:
+            async with aclosing(_read_with_timeout(call)) as messages:
                 async for message in messages:
                     yield Piece(0, message.data, message.size_bytes)
         except grpc.aio.AioRpcError as error:
@@ -245,14 +267,16 @@ class Copying:
             raise PayloadAbsent(str(error.details())) from error
 
 
-def _problem_of(error: grpc.aio.AioRpcError | TimeoutError) -> str:
-    return "no answer" if isinstance(error, TimeoutError) else str(error.details())
+def _format_link_error(error: grpc.aio.AioRpcError | TimeoutError) -> str:
+    return "timed out" if isinstance(error, TimeoutError) else str(error.details())
 
 
-async def _messages(call: Any) -> AsyncGenerator[Any]:
-    """Yields the messages of a stream of any length. Only silence has a limit."""
+async def _read_with_timeout(call: Any) -> AsyncGenerator[Any]:
+    """Yields the messages from a streaming RPC, with a timeout per message rather than an overall deadline."""
     try:
-        while (message := await asyncio.wait_for(call.read(), SILENCE_S)) is not grpc.aio.EOF:
+        while (
+            message := await asyncio.wait_for(call.read(), MESSAGE_TIMEOUT_S)
+        ) is not grpc.aio.EOF:
             yield message
     finally:
         call.cancel()

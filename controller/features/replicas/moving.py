@@ -1,12 +1,13 @@
-"""Moves a log that only one replica can have into an etcd that several share. The controller must be stopped.
+"""Migrates the event log from a single-replica store to a shared etcd cluster while the controller is stopped.
 
-At every moment, at most one of the two can be served:
+Invariant: the old log and its copy can never both be opened, even if the migration is interrupted.
 
-1. The log is copied and verified. The copy cannot be opened, and the old log is unchanged.
-2. `MovedLog` is stored. Neither can be opened.
-3. The copy is published, the witness follows it, and the old store gets another name.
+1. The log is copied and verified. The copy cannot be opened yet, and the old log is unchanged.
+2. A `MovedLog` marker is written. Neither log can be opened.
+3. The copy is published, the witness file is pointed at it, and the old store is renamed.
 
-The log keeps its nonce, its incarnation and the order of its fencing tokens, so peers and agents notice nothing.
+The log keeps its nonce and incarnation, and fencing tokens keep increasing, so the migration is invisible to peers and
+agents.
 """
 
 from __future__ import annotations
@@ -28,68 +29,73 @@ from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, 
 from controller.replica.continuity import get_witness_file
 from souverix.trust.durable_files import sync_directory
 
-#: Added to the name of the old store.
+#: Suffix appended to the old store's name after the migration.
 MOVED_SUFFIX = ".moved"
 
 
 async def move_log(config: ControllerConfig, progress: Callable[[int], None]) -> MovedLog:
-    """Moves the local log to the store that the settings name, or completes such a move.
+    """Moves the local log to the configured etcd cluster, or resumes an interrupted move.
 
-    `progress` is called with numbers of commits. Raises `LogRequestRejected` if the log must not go there; also other
-    `LogError`, `StoreInUse`, `ConfigError`, `OSError`.
+    `progress` is called with the number of commits in each copied batch.
+
+    Raises:
+        LogRequestRejected: If the source or destination is unsuitable.
+        StoreInUse: If the controller is running.
+        LogError, ConfigError, OSError: If a store or file cannot be accessed.
     """
     data_dir = config.controller.data_dir
     if not is_shared(config):
         raise LogRequestRejected(
-            "where to? Give --member-port, or write the endpoints of your etcd into [log]"
+            "no destination for the log; pass --member-port, or set log.endpoints to your etcd cluster"
         )
     with lock_data_dir(data_dir):
-        moved = MovedLog.read(data_dir)
-        source = _source_in(data_dir) if moved is None else moved.source
-        if moved is None:
+        marker = MovedLog.read(data_dir)
+        source = _find_source_log(data_dir) if marker is None else marker.source
+        if marker is None:
             bootstrap_cluster(config)
         async with open_store(config) as target:
             assert isinstance(target, EtcdLog)  # noqa: S101 the settings name a shared store
-            if moved is None:
-                moved = await _copy(config, source, target, progress)
-                moved.write(data_dir)
-            await _publish(moved, target, config.log.prefix)
-        _put_away(data_dir, moved)
-    return moved
+            if marker is None:
+                marker = await _copy_log(config, source, target, progress)
+                marker.write(data_dir)
+            await _publish(marker, target, config.log.prefix)
+        _retire_old_store(data_dir, marker)
+    return marker
 
 
-def _source_in(data_dir: Path) -> str:
-    """Raises `LogRequestRejected` unless there is exactly one local log."""
+def _find_source_log(data_dir: Path) -> str:
+    """Returns the name of the local log store. Raises `LogRequestRejected` unless there is exactly one."""
     match find_local_logs(data_dir):
         case [source]:
             return source
         case []:
-            raise LogRequestRejected(
-                f"{data_dir} has no log in SQLite or in the controller's own etcd"
-            )
+            raise LogRequestRejected(f"no SQLite or local etcd log found in {data_dir}")
         case several:
             raise LogRequestRejected(
-                f"{data_dir} has {' and '.join(several)}: move the one that is not in use away"
+                f"{data_dir} contains more than one log ({' and '.join(several)}); move the unused "
+                "log out of the directory"
             )
 
 
-async def _copy(
+async def _copy_log(
     config: ControllerConfig, name: str, target: EtcdLog, progress: Callable[[int], None]
 ) -> MovedLog:
-    """Raises `LogRequestRejected` unless the local log is the one that this replica has served last."""
+    """Copies the local log to `target`. Raises `LogRequestRejected` unless it is the log this replica last used."""
     data_dir, kind = config.controller.data_dir, "sqlite" if name == SQLITE_FILE else "etcd"
     local = dataclasses.replace(config.log, kind=kind, endpoints=(), member_address="")
     async with open_store(dataclasses.replace(config, log=local)) as source:
         if not await source.exists():
-            raise LogRequestRejected(f"{data_dir / name} has no log; was log.prefix changed?")
+            raise LogRequestRejected(
+                f"no log found in {data_dir / name}; check whether log.prefix has changed"
+            )
         await source.open(bytes(16))
         witness = await asyncio.to_thread(get_witness_file(data_dir).load)
-        if witness is not None and await _continuity(witness, source) is not Continuity.SAME:
+        if witness is not None and await _check_witness(witness, source) is not Continuity.SAME:
             raise LogRequestRejected(
-                f"{data_dir / name} is not the log that this replica has served last, or is an older copy of it. If "
-                "that is intended, start the controller on it once"
+                f"{data_dir / name} is not the log that this replica last used, or is an older copy "
+                "of it. If this is intended, start the controller with this log once before moving it"
             )
-        # This election follows all whose token an agent may have seen.
+        # Win an election to obtain a fencing token higher than any that an agent has seen.
         lease = await source.campaign("move-log", config.log.lease_ttl_s)
         try:
             records, token = await source.records(), lease.leadership.token
@@ -106,50 +112,50 @@ async def _copy(
         )
 
 
-async def _continuity(witness: Witness, source: StoredLog) -> Continuity:
+async def _check_witness(witness: Witness, source: StoredLog) -> Continuity:
     try:
         return await check_continuity(witness, source)
     except Trimmed:
-        return Continuity.SAME  # The store starts after what the witness saw.
+        return Continuity.SAME  # The store has been trimmed past the witnessed offset.
 
 
-async def _publish(moved: MovedLog, target: EtcdLog, prefix: str) -> None:
-    """Raises `LogRequestRejected` if the target has neither the copy nor a log that continues it."""
-    start, head = moved.heads
+async def _publish(marker: MovedLog, target: EtcdLog, prefix: str) -> None:
+    """Makes the copied log available. Raises `LogRequestRejected` if `target` does not contain it."""
+    start, head = marker.heads
     exists = await target.exists()
-    if (target.identity, prefix) != (moved.target_identity, moved.prefix):
+    if (target.identity, prefix) != (marker.target_identity, marker.prefix):
         raise LogRequestRejected(
-            f"the log has moved to {moved.prefix} in the etcd cluster {moved.target_identity} already, and [log] "
-            "names another place. Only a backup takes it from there"
+            f"the log was already moved to {marker.prefix} in etcd cluster {marker.target_identity}, "
+            "but [log] specifies a different location; to move it again, create and restore a backup"
         )
     if exists:
-        is_there = await _continues(target, head)
+        is_published = await _contains_head(target, head)
     else:
-        is_there = await target.importer.publish(moved.source_identity, start, head)
-    if not is_there:
+        is_published = await target.importer.publish(marker.source_identity, start, head)
+    if not is_published:
         raise LogRequestRejected(
-            f"the log has moved to {prefix} in etcd, but is not there any more. What was written since is not in the "
-            "old store: restore a backup"
+            f"the log was moved to {prefix} in etcd but no longer exists there; restore a backup, "
+            "because the old store does not contain later writes"
         )
 
 
-async def _continues(target: EtcdLog, head: Head) -> bool:
-    present = await target.head()
-    if present.nonce != head.nonce or present.next_offset < head.next_offset:
+async def _contains_head(target: EtcdLog, head: Head) -> bool:
+    current_head = await target.head()
+    if current_head.nonce != head.nonce or current_head.next_offset < head.next_offset:
         return False
     with suppress(Trimmed):
         return await target.hash_before(head.next_offset) == head.hash
     return True
 
 
-def _put_away(data_dir: Path, moved: MovedLog) -> None:
-    """Lets the witness follow the log, and renames the old store, so that it is never opened again."""
+def _retire_old_store(data_dir: Path, marker: MovedLog) -> None:
+    """Points the witness file at the new store, and renames the old store so that it is never opened again."""
     file = get_witness_file(data_dir)
     witness = file.load()
-    if witness is None or witness.identity == moved.source_identity:
-        file.store(Witness(moved.target_identity, moved.heads[1]))
-    for ending in ("-wal", "-shm", ""):
+    if witness is None or witness.identity == marker.source_identity:
+        file.store(Witness(marker.target_identity, marker.heads[1]))
+    for suffix in ("-wal", "-shm", ""):
         with suppress(FileNotFoundError):
-            old = data_dir / f"{moved.source}{ending}"
-            old.rename(data_dir / f"{moved.source}{MOVED_SUFFIX}{ending}")
+            old_path = data_dir / f"{marker.source}{suffix}"
+            old_path.rename(data_dir / f"{marker.source}{MOVED_SUFFIX}{suffix}")
     sync_directory(data_dir)

@@ -1,4 +1,4 @@
-"""The leader's work on the set of replicas: it advertises their addresses, and lets new members of etcd vote."""
+"""Advertises replica addresses and promotes etcd learners to voting members. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between two reads of the directory: less than a new replica needs to start.
+#: Interval between replica directory reads, in seconds. Shorter than a new replica's startup time.
 INTERVAL_S = 2.0
 
 
 class ReplicaReconciler:
-    """Calls the `listeners` with the addresses of all replicas, at first and after each change."""
+    """Calls `listeners` with the addresses of all replicas, at startup and whenever they change."""
 
     def __init__(
         self,
@@ -33,10 +33,11 @@ class ReplicaReconciler:
         self._has_own_cluster = has_own_cluster
 
     async def run(self, journal: Journal) -> None:
-        """Runs until cancelled."""
+        """Advertises address changes and promotes etcd learners until cancelled."""
         advertised, etcd = None, self._directory.etcd
         while True:
-            # Others report a log that is out of reach, and a learner is refused until it has caught up.
+            # An unavailable log store is reported elsewhere, and etcd rejects a promotion until the learner has caught
+            # up.
             with suppress(LogError):
                 if (addresses := await self._directory.addresses()) != advertised:
                     advertised = addresses
@@ -52,4 +53,4 @@ async def _promote_learners(etcd: EtcdReplicas) -> None:
         # A member has a name once it has started.
         if member.isLearner and member.name:
             await etcd.promote(member)
-            _log.info("promoted a member of etcd", extra={"address": address})
+            _log.info("promoted an etcd learner to voting member", extra={"address": address})

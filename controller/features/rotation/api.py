@@ -1,6 +1,7 @@
-"""RotationService. One controller writes a domain's authorities: the one above it, which also signs them.
+"""RotationService: starts, advances and inspects CA rotations.
 
-So a call and a signature never overwrite each other, and a region rotates its zones' authorities while it is cut off.
+A domain's CA record has a single writer: the parent's controller, which also signs the CA. Operator requests and
+automatic signing therefore never conflict, and a disconnected region can still rotate its zones' CAs.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from controller.auth.identities import ClientIdentity
 from controller.auth.methods import create_response, method_for_request
 from controller.auth.roles import Role
 from controller.features.rotation import phases
-from controller.features.rotation.people import People
-from controller.features.rotation.phases import Step
-from controller.features.rotation.status import request_of, status_of
+from controller.features.rotation.people import UserTracker
+from controller.features.rotation.phases import RotationStep
+from controller.features.rotation.status import build_rotation_status, read_pending_csr
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts, optional_ms, summarize_names
@@ -56,61 +57,61 @@ from souverix.trust.files import Credentials
 from souverix.trust.succession import successors
 from souverix.v1 import rotation_pb2
 
-#: Hexadecimal digits in the id of a rotation.
+#: Length of a rotation ID, in hexadecimal digits.
 ID_DIGITS = 16
 
-#: How many stragglers a refusal or an audit entry names.
-MAX_NAMED = 10
+#: Maximum number of stragglers listed in an error or audit entry.
+MAX_LISTED_NAMES = 10
 
-#: Returns the fact after a call, from the facts and the time before it; and who is left behind.
-Change = Callable[[Facts, DomainTrust, int], tuple[CertificateAuthority, str]]
+#: A function from (state, current trust, time in ms) to the updated CA record and a summary of the skipped stragglers.
+CaRecordChange = Callable[[Facts, DomainTrust, int], tuple[CertificateAuthority, str]]
 
 
 class RotationNotReady(WrongState):
-    """The step could lock somebody out. Wait for them, or force it."""
+    """The step could lock out stragglers. The operator must wait for them or force the step."""
 
     reason = "ROTATION_NOT_READY"
 
 
 class CallerLockedOut(WrongState):
-    """The caller's own certificate would be refused afterwards. Get another one first, or force the step."""
+    """The step would invalidate the caller's own certificate. The caller must replace it first or force the step."""
 
     reason = "ROTATION_LOCKS_CALLER_OUT"
 
 
 class RotationService(ServicePart):
-    """The service of one replica. `authenticator` is None without TLS."""
+    """Implements the RotationService RPCs. `authenticator` is None if TLS is disabled."""
 
     def __init__(
         self,
         replica: Replica,
         forwarder: Forwarder,
         authenticator: CertificateAuthenticator | None,
-        people: People,
+        users: UserTracker,
     ) -> None:
         super().__init__(replica)
         self._forwarder = forwarder
         self._authenticator = authenticator
-        self._people = people
+        self._people = users
 
     async def start_rotation(
         self, request: rotation_pb2.StartRotationRequest, caller: Caller
     ) -> rotation_pb2.StartRotationResponse:
-        """Begins a rotation. Raises `InvalidField` for a time in the future, and for a new root that is not valid."""
-        stolen_ms = optional_ms(request, "compromise_time")
-        if stolen_ms is not None and not 0 < stolen_ms <= wall_clock_ms():
+        """Starts a rotation. Raises `InvalidField` if the compromise time or the new root is invalid."""
+        compromised_ms = optional_ms(request, "compromise_time")
+        if compromised_ms is not None and not 0 < compromised_ms <= wall_clock_ms():
             raise InvalidField("compromise_time", "must be in the past, and after 1970")
         rotation_id = generate_id(caller, request.request_id, ID_DIGITS)
 
         def start(_: Facts, trust: DomainTrust, now_ms: int) -> tuple[CertificateAuthority, str]:
             if not request.HasField("new_root"):
-                return phases.started(trust, rotation_id, now_ms, stolen_ms), ""
+                return phases.start_ca_rotation(trust, rotation_id, now_ms, compromised_ms), ""
             roots = trust.roots or self._credentials().roots
             self._check_new_root(trust, roots, request.new_root)
-            fact = phases.started_for_root(
-                trust, rotation_id, now_ms, stolen_ms, roots, request.new_root
+            ca_record = phases.start_root_rotation(
+                trust, rotation_id, now_ms, compromised_ms, roots, request.new_root
             )
-            return fact, ""
+            return ca_record, ""
 
         reply: rotation_pb2.StartRotationResponse = await self._change(request, caller, start)
         return reply
@@ -118,21 +119,25 @@ class RotationService(ServicePart):
     async def sign_rotation(
         self, request: rotation_pb2.SignRotationRequest, caller: Caller
     ) -> rotation_pb2.SignRotationResponse:
-        """Gives the new authority its certificate. Raises `InvalidField` if that is not valid, or for another key."""
+        """Stores the new CA's externally signed certificate. Raises `InvalidField` if it is invalid or for
+        another key.
+        """
 
         def sign(facts: Facts, trust: DomainTrust, _: int) -> tuple[CertificateAuthority, str]:
-            with _as_invalid("certificate"):
+            with _raise_as_invalid_field("certificate"):
                 certificate = parse_der(request.certificate)
-                known = self._credentials().authorities
-                chain = (certificate, *resolve_issuer_chain(facts, certificate, known))
+                known_cas = self._credentials().authorities
+                chain = (certificate, *resolve_issuer_chain(facts, certificate, known_cas))
                 self._check_authority(trust, chain, self._credentials().roots, "certificate")
-                requested = request_of(facts, trust)
-                if requested and verify_csr(requested) != certificate.public_key():
-                    raise InvalidField("certificate", "is not for the key that the controller made")
-            above = read_domain_trust(facts, identity_of(chain[1]).domain)
-            if above is not None and above.is_withdrawn(chain[1]):
-                raise InvalidField("certificate", "is signed by an authority that is withdrawn")
-            return phases.signed(trust, certificate), ""
+                csr = read_pending_csr(facts, trust)
+                if csr and verify_csr(csr) != certificate.public_key():
+                    raise InvalidField(
+                        "certificate", "does not match the key that the controller generated"
+                    )
+            parent_trust = read_domain_trust(facts, identity_of(chain[1]).domain)
+            if parent_trust is not None and parent_trust.is_withdrawn(chain[1]):
+                raise InvalidField("certificate", "is signed by a withdrawn CA")
+            return phases.add_signed_ca(trust, certificate), ""
 
         reply: rotation_pb2.SignRotationResponse = await self._change(request, caller, sign)
         return reply
@@ -140,29 +145,34 @@ class RotationService(ServicePart):
     async def advance_rotation(
         self, request: rotation_pb2.AdvanceRotationRequest, caller: Caller
     ) -> rotation_pb2.AdvanceRotationResponse:
-        """Makes a step. Raises `RotationNotReady`, and `InvalidField` without a step."""
+        """Switches, finishes or rolls back a rotation.
+
+        Raises `RotationNotReady` if stragglers block the step, or `InvalidField` if no step is given.
+        """
         check_enums(request)
         if not request.step:
             raise InvalidField("step", "is required")
-        step = Step(request.step)
+        step = RotationStep(request.step)
 
         def advance(
             facts: Facts, trust: DomainTrust, now_ms: int
         ) -> tuple[CertificateAuthority, str]:
-            if step is Step.ROLL_BACK or not phases.allows(trust, step):
-                return phases.advanced(trust, step, now_ms), ""
+            if step is RotationStep.ROLL_BACK or not phases.is_step_allowed(trust, step):
+                return phases.apply_step(trust, step, now_ms), ""
             stragglers = self._status(facts, trust).stragglers
-            count = (
+            blocker_count = (
                 stragglers.blocking_count + (not request.skip_offline) * stragglers.offline_count
             )
-            names = summarize_names([each.principal for each in stragglers.listed], MAX_NAMED)
-            if count and not request.force:
+            names = summarize_names(
+                [straggler.principal for straggler in stragglers.listed], MAX_LISTED_NAMES
+            )
+            if blocker_count and not request.force:
                 raise RotationNotReady(
-                    f"not everybody has followed the rotation of {request.domain}: {names}; "
-                    f"`souverixctl get rotation {request.domain}` tells why",
+                    f"the CA rotation for {request.domain} is still waiting for {names}; run "
+                    f"`souverixctl get rotation {request.domain}` for details",
                     domain=request.domain,
                 )
-            return phases.advanced(trust, step, now_ms), names
+            return phases.apply_step(trust, step, now_ms), names
 
         reply: rotation_pb2.AdvanceRotationResponse = await self._change(request, caller, advance)
         return reply
@@ -170,11 +180,15 @@ class RotationService(ServicePart):
     async def get_rotation(
         self, request: rotation_pb2.GetRotationRequest, caller: Caller
     ) -> rotation_pb2.GetRotationResponse:
-        """Returns the status. Raises `DomainOutOfScope` for a domain above, of whose other children nothing is known here."""
+        """Returns the status of a domain's CA rotation.
+
+        Raises `DomainOutOfScope` for a domain outside this controller's subtree, whose progress it cannot fully see.
+        """
         domain = self._known(request.domain or self._own_domain)
         if not self._state.authority.is_within(domain, self._own_domain):
             raise DomainOutOfScope(
-                f"domain {domain} is neither {self._own_domain} nor below it: ask its controller, or one above that",
+                f"domain {domain} is not {self._own_domain} or one of its subdomains; send the "
+                "request to its controller or a controller upstream of it",
                 domain=domain,
             )
         status = self._status(self._state, self._trust(self._state, domain))
@@ -183,15 +197,20 @@ class RotationService(ServicePart):
     async def get_trust_bundle(
         self, request: rotation_pb2.GetTrustBundleRequest, caller: Caller
     ) -> rotation_pb2.GetTrustBundleResponse:
-        """Returns the bundle, and notes what the caller has. Raises `JournalClosed` on a standby."""
+        """Returns the trust bundle and records which CAs the caller has installed. Raises `JournalClosed` on a
+        standby.
+        """
         self._replica.require_leader()
         if isinstance(client := current_identity(), ClientIdentity) and request.HasField("held"):
             self._people.note(client, request.held)
         bundle = self._authenticator.trust_bundle() if self._authenticator else None
         return rotation_pb2.GetTrustBundleResponse(bundle=bundle)
 
-    async def _change(self, request: Any, caller: Caller, change: Change) -> Any:
-        """Makes a write at the controller above the request's domain. Raises what `rpc.writes.write` raises."""
+    async def _change(self, request: Any, caller: Caller, change: CaRecordChange) -> Any:
+        """Applies `change` to a domain's CA record, forwarding the request to the parent's controller if necessary.
+
+        Propagates errors from `rpc.writes.write`.
+        """
         table, domain = self._state.authority, self._known(request.domain)
         parent = table.records[domain].parent
         if not parent:
@@ -201,26 +220,30 @@ class RotationService(ServicePart):
         writer = delivering_controller(table, parent or domain)
         if writer and writer != self._state.controller:
             self._replica.require_leader()
-            sent = request.SerializeToString()
+            serialized_request = request.SerializeToString()
             reply = create_response(request)
             reply.ParseFromString(
-                await self._forwarder.forward(writer, method_for_request(request), sent, caller)
+                await self._forwarder.forward(
+                    writer, method_for_request(request), serialized_request, caller
+                )
             )
             return reply
-        # A forwarded call is of somebody above, whose certificate this rotation does not concern.
+        # A forwarded request comes from an upstream user, whose certificate is not affected by this rotation.
         client = None if caller.via else current_identity()
 
         def decide(context: WriteContext) -> None:
             proposal = context.proposal
-            fact, left_behind = change(proposal, self._trust(proposal, domain), proposal.wall_ms)
+            ca_record, skipped_stragglers = change(
+                proposal, self._trust(proposal, domain), proposal.wall_ms
+            )
             if isinstance(client, ClientIdentity) and not getattr(request, "force", False):
-                _check_caller(client, fact)
-            context.write(*trust_key(domain), fact)
-            record = audit_record(fact, context.principal, caller.source, left_behind)
+                _check_caller_keeps_access(client, ca_record)
+            context.write(*trust_key(domain), ca_record)
+            record = audit_record(ca_record, context.principal, caller.source, skipped_stragglers)
             record.MergeFrom(caller.audit_record(record.action))
             write_audit(proposal, record, domain=parent or domain)
 
-        def show(facts: Facts, reply: Any) -> None:
+        def fill_reply(facts: Facts, reply: Any) -> None:
             reply.rotation.CopyFrom(self._status(facts, self._trust(facts, domain)))
 
         resource = f"domains/{domain}"
@@ -231,7 +254,7 @@ class RotationService(ServicePart):
             parent or domain,
             resource,
             decide,
-            show,
+            fill_reply,
             needs_authority=False,
         )
 
@@ -239,52 +262,61 @@ class RotationService(ServicePart):
         retirement = find_retirement(self._state, check_id(domain, "domain"))
         if retirement is not None and retirement.successor:
             raise NotFound(
-                f"domain {domain} has moved, and {retirement.successor} has kept the key of its authority",
+                f"domain {domain} has moved to {retirement.successor}, which now uses its CA key",
                 domain=domain,
-                next_step=f"repeat this for {retirement.successor}",
+                next_step=f"run the command for {retirement.successor} instead",
             )
         if domain not in self._state.authority.records:
-            raise NotFound(f"domain {domain} is not known here", domain=domain)
+            raise NotFound(f"domain {domain} not found", domain=domain)
         return domain
 
     def _credentials(self) -> Credentials:
         if self._authenticator is None:
-            raise WrongState("this controller runs without TLS, so it has no authority to replace")
+            raise WrongState("this controller runs without TLS, so it has no CA to rotate")
         return self._authenticator.credentials.current
 
     def _trust(self, facts: Facts, domain: str) -> DomainTrust:
-        """Returns a domain's fact. The root's controller begins a missing one of its own from its chain."""
+        """Returns a domain's CA record. A missing record for the local domain is derived from the certificate chain."""
         trust = read_domain_trust(facts, domain)
         if trust is None and domain == self._own_domain:
-            own = [to_der(each) for each in self._credentials().authorities[:-1][:1]]
-            trust = DomainTrust.of(CertificateAuthority(domain=domain, certificates=own))
+            certificates = [to_der(ca) for ca in self._credentials().authorities[:-1][:1]]
+            trust = DomainTrust.of(CertificateAuthority(domain=domain, certificates=certificates))
         if trust is None or not trust.certificates:
-            raise WrongState(f"no certificate authority of {domain} is known here", domain=domain)
+            raise WrongState(f"no CA found for domain {domain}", domain=domain)
         return trust
 
     def _status(self, facts: Facts, trust: DomainTrust) -> rotation_pb2.Rotation:
         reachable = current_freshness(self._replica).reachable
-        status = status_of(facts, trust, lambda d: d == self._own_domain or reachable(d) is True)
+        status = build_rotation_status(
+            facts, trust, lambda domain: domain == self._own_domain or reachable(domain) is True
+        )
         if not status.roots and not self._state.authority.records[status.domain].parent:
             status.roots.extend(map(to_der, self._credentials().roots))
         return status
 
     def _check_new_root(
-        self, trust: DomainTrust, roots: tuple[x509.Certificate, ...], new: rotation_pb2.NewRoot
+        self,
+        trust: DomainTrust,
+        roots: tuple[x509.Certificate, ...],
+        new_root: rotation_pb2.NewRoot,
     ) -> None:
         if self._state.authority.records[trust.fact.domain].parent:
-            raise InvalidField("new_root", "is for the root's domain only")
-        with _as_invalid("new_root"):
-            root, authority = parse_der(new.succession.next), parse_der(new.ca_certificate)
-            if root not in successors(roots, [new.succession]):
-                raise InvalidField("new_root", "is not signed by a root that is trusted now")
+            raise InvalidField("new_root", "can only be set for the root domain")
+        with _raise_as_invalid_field("new_root"):
+            root, ca = parse_der(new_root.succession.next), parse_der(new_root.ca_certificate)
+            if root not in successors(roots, [new_root.succession]):
+                raise InvalidField("new_root", "is not signed by a currently trusted root")
             if identity_of(root) != identity_of(roots[0]) or not issuer_among(root, [root]):
-                raise InvalidField("new_root", f"must be self-signed, as {identity_of(roots[0])}")
+                raise InvalidField(
+                    "new_root", f"must be self-signed and have the identity {identity_of(roots[0])}"
+                )
             if key_hash_of(root) in (*map(key_hash_of, roots), *trust.withdrawn):
-                raise InvalidField("new_root", "has been a root already; make another")
-            self._check_authority(trust, (authority, root), (root,), "new_root")
-        if authority.public_key() != trust.certificates[0].public_key():
-            raise InvalidField("new_root", "must sign the key of the authority that is in use")
+                raise InvalidField(
+                    "new_root", "reuses a current or former root key; generate a new key"
+                )
+            self._check_authority(trust, (ca, root), (root,), "new_root")
+        if ca.public_key() != trust.certificates[0].public_key():
+            raise InvalidField("new_root", "must include a certificate for the active CA key")
 
     def _check_authority(
         self,
@@ -293,23 +325,24 @@ class RotationService(ServicePart):
         roots: tuple[x509.Certificate, ...],
         field: str,
     ) -> None:
-        """Raises `InvalidField` or `CertificateRefused` unless a chain begins with an authority of the domain."""
+        """Raises `InvalidField` or `CertificateRefused` unless `chain` is a valid CA chain for the domain."""
         verified = verify_authorities(chain, roots, utc_now())
         path = self._state.authority.path_of(trust.fact.domain)
         if identity_of(chain[0]) != identity_of(trust.certificates[0]) or path_of(verified) != path:
-            raise InvalidField(field, f"is not for the authority of {' > '.join(path or ())}")
+            raise InvalidField(field, f"is not a CA certificate for {' > '.join(path or ())}")
 
 
-def _check_caller(client: ClientIdentity, fact: CertificateAuthority) -> None:
-    if client.issuer_key in DomainTrust.of(fact).withdrawn:
+def _check_caller_keeps_access(client: ClientIdentity, ca_record: CertificateAuthority) -> None:
+    if client.issuer_key in DomainTrust.of(ca_record).withdrawn:
         raise CallerLockedOut(
-            f"the certificate of {client.principal} would be refused afterwards; get another one first",
-            domain=fact.domain,
+            f"this step would invalidate your own certificate ({client.principal}); obtain a new "
+            "certificate first",
+            domain=ca_record.domain,
         )
 
 
 @contextlib.contextmanager
-def _as_invalid(field: str) -> Iterator[None]:
+def _raise_as_invalid_field(field: str) -> Iterator[None]:
     try:
         yield
     except CertificateRefused as error:

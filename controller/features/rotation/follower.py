@@ -1,4 +1,4 @@
-"""Keeps this replica's roots, and the authorities above its certificate, as the log has them."""
+"""Keeps this replica's root certificates and CA chain in sync with the event log."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from souverix.trust.succession import rechained, write_credentials
 
 _log = logging.getLogger(__name__)
 
-#: Seconds before the next attempt, if the key store could not be written.
+#: Retry delay after a failed key store write, in seconds.
 RETRY_S = 5.0
 
 
 class TrustFollower:
-    """Runs on leader and standby. `controller.features.access.certificates` loads what it writes."""
+    """Writes updated roots and CA chains to the key store, where `CertificateReloader` picks them up.
+
+    Runs on both the leader and standbys.
+    """
 
     def __init__(self, replica: Replica, authenticator: CertificateAuthenticator) -> None:
         self._replica = replica
@@ -29,16 +32,16 @@ class TrustFollower:
         authenticator.on_recheck.append(self._changed.set)
 
     async def run(self) -> None:
-        """Follows the facts and the own certificate until cancelled."""
-        await self._replica.replayed()  # Before that, the facts are those of the past.
+        """Updates the key store whenever the CA records or this replica's certificate change, until cancelled."""
+        await self._replica.replayed()  # The CA records are outdated until replay has finished.
         while True:
             self._changed.clear()
             try:
                 current = self._credentials.current
-                if (wanted := self._wanted(current)) != current:
-                    await asyncio.to_thread(self._write, current, wanted)
+                if (desired := self._wanted(current)) != current:
+                    await asyncio.to_thread(self._write, current, desired)
             except (OSError, TrustError) as error:
-                _log.error("failed to store roots and authorities", extra={"error": str(error)})
+                _log.error("failed to store root and CA certificates", extra={"error": str(error)})
                 await asyncio.sleep(RETRY_S)
             else:
                 await self._changed.wait()
@@ -51,7 +54,7 @@ class TrustFollower:
         chain = resolve_issuer_chain(state, current.leaf, current.authorities)
         return rechained(current, root.roots if root else current.roots, chain[:-1])
 
-    def _write(self, current: Credentials, wanted: Credentials) -> None:
+    def _write(self, current: Credentials, desired: Credentials) -> None:
         store = self._replica.keys.store
         make_private_directory(store.directory)
-        write_credentials(store.tls_files, current, wanted)
+        write_credentials(store.tls_files, current, desired)

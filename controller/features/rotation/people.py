@@ -1,7 +1,7 @@
-"""Remembers the people of the own domain who call with a certificate, so that a rotation does not lock them out.
+"""Tracks the local domain's users who authenticate with certificates, so that a rotation does not lock them out.
 
-Certificates of people can be issued offline, so the log does not know them. The list is a record beside the log: it
-survives a restart and a fail-over, and is no event that every controller would keep.
+User certificates can be issued offline, so the event log does not list them all. The list is persisted alongside the
+log, so it survives restarts and failovers without being replicated to other controllers.
 """
 
 from __future__ import annotations
@@ -23,62 +23,64 @@ from souverix.trust.identity import Kind
 from souverix.trust.succession import bounded
 from souverix.v1.trust_pb2 import InstalledTrust
 
-#: The name of the record.
-RECORD = "people"
+#: Name of the persisted record.
+RECORD_NAME = "people"
 
-#: Most people that are remembered. Each takes about 150 bytes of the record.
-MAX_PEOPLE = 4_096
+#: Maximum number of tracked users. A user takes about 150 bytes in the record.
+MAX_USERS = 4_096
 
-#: Shortest time between two writes of the record, in seconds.
+#: Minimum interval between writes of the record, in seconds.
 WRITE_INTERVAL_S = 1.0
 
 
-class People:
-    """The people that one controller has seen, each with the certificate that was issued last."""
+class UserTracker:
+    """Tracks the most recently issued certificate that each user has presented to this controller."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._domain = replica.config.controller.domain
         self._people: dict[str, KnownUser] = {}
-        #: The certificate that each has called with last. It spares most calls the comparison.
+        #: The certificate fingerprint that each user last presented, which lets most RPCs skip the update.
         self._last_seen: dict[str, str] = {}
         self._changed = asyncio.Event()
-        #: Set while the list includes the record.
+        #: Whether the persisted record has been loaded and is being maintained.
         self.is_complete = False
 
     def note(self, client: ClientIdentity, held: InstalledTrust | None = None) -> None:
-        """Notes a caller, and what it has told about its roots and authorities."""
+        """Records a user's certificate and, if the client reported them, its installed roots and CAs."""
         if client.identity.kind is not Kind.USER or client.domain != self._domain:
             return
         name = client.principal
         if held is None and self._last_seen.get(name) == client.fingerprint:
             return
-        person = KnownUser(issuer_key=client.issuer_key)
-        person.issue_time.FromDatetime(client.issue_time)
-        person.expire_time.FromDatetime(client.not_after)
+        user = KnownUser(issuer_key=client.issuer_key)
+        user.issue_time.FromDatetime(client.issue_time)
+        user.expire_time.FromDatetime(client.not_after)
         if held is not None:
-            person.held.CopyFrom(bounded(held))
-        self._keep(name, person)
+            user.held.CopyFrom(bounded(held))
+        self._keep(name, user)
         self._last_seen[name] = client.fingerprint
 
     def valid(self) -> Iterator[tuple[str, KnownUser]]:
-        """Yields those whose certificate has not expired, and who are not revoked."""
+        """Yields the users whose certificates are neither expired nor revoked."""
         now_ms, revocations = wall_clock_ms(), self._replica.revocations
-        for name, person in sorted(self._people.items()):
-            if person.expire_time.ToMilliseconds() > now_ms and not revocations.find(
-                (), self._domain, name, person.issue_time.seconds, ()
+        for name, user in sorted(self._people.items()):
+            if user.expire_time.ToMilliseconds() > now_ms and not revocations.find(
+                (), self._domain, name, user.issue_time.seconds, ()
             ):
-                yield name, person
+                yield name, user
 
     async def run(self, journal: Journal) -> None:
-        """Reads the record, and writes it after each change, until cancelled."""
+        """Loads the persisted record, then saves it after every change until cancelled."""
         log = self._replica.log
         with contextlib.suppress(DecodeError):
-            for name, person in KnownUsers.FromString(await log.get_record(RECORD)).users.items():
-                seen = self._people.pop(name, None)
-                self._people[name] = person
-                if seen is not None:
-                    self._keep(name, seen)
+            for name, user in KnownUsers.FromString(
+                await log.get_record(RECORD_NAME)
+            ).users.items():
+                recent_entry = self._people.pop(name, None)
+                self._people[name] = user
+                if recent_entry is not None:
+                    self._keep(name, recent_entry)
         self.is_complete = True
         try:
             while True:
@@ -86,25 +88,30 @@ class People:
                 self._changed.clear()
                 record = KnownUsers(users=dict(self.valid())).SerializeToString()
                 try:
-                    await log.put_record(Leadership(journal.fencing_token), RECORD, record)
+                    await log.put_record(Leadership(journal.fencing_token), RECORD_NAME, record)
                 except LogError:
-                    self._changed.set()  # The replica reports a log that takes nothing.
+                    self._changed.set()  # Retry. Log store failures are reported elsewhere.
                 await asyncio.sleep(WRITE_INTERVAL_S)
         finally:
             self.is_complete = False
 
-    def _keep(self, name: str, person: KnownUser) -> None:
-        known = self._people.get(name)
-        if known is not None:
-            if known.issue_time.seconds > person.issue_time.seconds:
+    def _keep(self, name: str, user: KnownUser) -> None:
+        existing = self._people.get(name)
+        if existing is not None:
+            if existing.issue_time.seconds > user.issue_time.seconds:
                 return
-            is_same = (known.issue_time, known.issuer_key) == (person.issue_time, person.issuer_key)
-            if is_same and not person.HasField("held"):
+            is_same = (existing.issue_time, existing.issuer_key) == (
+                user.issue_time,
+                user.issuer_key,
+            )
+            if is_same and not user.HasField("held"):
                 return
-        elif len(self._people) >= MAX_PEOPLE:
-            first = min(self._people, key=lambda each: self._people[each].expire_time.seconds)
-            del self._people[first]
-            self._last_seen.pop(first, None)
-        if person != known:
-            self._people[name] = person
+        elif len(self._people) >= MAX_USERS:
+            first_to_expire = min(
+                self._people, key=lambda principal: self._people[principal].expire_time.seconds
+            )
+            del self._people[first_to_expire]
+            self._last_seen.pop(first_to_expire, None)
+        if user != existing:
+            self._people[name] = user
             self._changed.set()

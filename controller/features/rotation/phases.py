@@ -1,8 +1,15 @@
-"""The phases of a rotation, as changes of the fact `certificate_authority`. No I/O; times are arguments.
+"""The CA rotation state machine, as pure functions on a domain's `certificate_authority` record.
 
-The first certificate of the fact is the one in use. So the new one is the last while it is prepared or rolled back, and
-the first from the switch on. A new root signs the present key of the root domain's authority, so that its rotation is
-one of that authority's certificate.
+Invariant: the first certificate in the record is the active CA. A rotation from CA A to CA B proceeds as follows:
+
+    start     PREPARING     [A]
+    sign      PREPARING     [A, B]   B is distributed but issues nothing.
+    switch    SWITCHING     [B, A]   Certificates issued by A are replaced.
+    finish    FINISHED      [B]      A is withdrawn.
+
+Rolling back from SWITCHING restores [A, B], and finishing the rollback withdraws B. If A is compromised, it is
+withdrawn at the start and cannot be rolled back to. A root rotation uses the same phases, with B being a certificate
+for A's key that is signed by the new root. The state machine is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -24,8 +31,8 @@ from souverix.trust.succession import MAX_SUCCESSIONS
 from souverix.v1 import rotation_pb2
 
 
-class Phase(enum.IntEnum):
-    """The phase of a rotation. Numbers are those of the protocol (`RotationPhase`)."""
+class RotationPhase(enum.IntEnum):
+    """The phase of a rotation. Values match the protobuf enum `RotationPhase`."""
 
     PREPARING = rotation_pb2.ROTATION_PHASE_PREPARING
     SWITCHING = rotation_pb2.ROTATION_PHASE_SWITCHING
@@ -34,38 +41,55 @@ class Phase(enum.IntEnum):
     ROLLED_BACK = rotation_pb2.ROTATION_PHASE_ROLLED_BACK
 
 
-class Step(enum.IntEnum):
-    """What an operator does. Numbers are those of the protocol (`RotationStep`)."""
+class RotationStep(enum.IntEnum):
+    """An operator action that advances a rotation. Values match the protobuf enum `RotationStep`."""
 
     SWITCH = rotation_pb2.ROTATION_STEP_SWITCH
     FINISH = rotation_pb2.ROTATION_STEP_FINISH
     ROLL_BACK = rotation_pb2.ROTATION_STEP_ROLL_BACK
 
 
-TRANSITIONS: Final[Transitions[Phase, Step]] = {
-    (Phase.PREPARING, Step.SWITCH): Transition(Phase.SWITCHING, "everybody knows the new one"),
-    (Phase.PREPARING, Step.ROLL_BACK): Transition(Phase.ROLLED_BACK, "nobody uses the new one yet"),
-    (Phase.SWITCHING, Step.FINISH): Transition(Phase.FINISHED, "nobody uses the old one any more"),
-    (Phase.SWITCHING, Step.ROLL_BACK): Transition(
-        Phase.ROLLING_BACK, "some use the new one, and must change back"
+TRANSITIONS: Final[Transitions[RotationPhase, RotationStep]] = {
+    (RotationPhase.PREPARING, RotationStep.SWITCH): Transition(
+        RotationPhase.SWITCHING, "all members trust the new CA"
     ),
-    (Phase.ROLLING_BACK, Step.FINISH): Transition(
-        Phase.ROLLED_BACK, "nobody uses the new one any more"
+    (RotationPhase.PREPARING, RotationStep.ROLL_BACK): Transition(
+        RotationPhase.ROLLED_BACK, "the new CA is not in use yet"
+    ),
+    (RotationPhase.SWITCHING, RotationStep.FINISH): Transition(
+        RotationPhase.FINISHED, "the old CA is no longer in use"
+    ),
+    (RotationPhase.SWITCHING, RotationStep.ROLL_BACK): Transition(
+        RotationPhase.ROLLING_BACK, "members that use the new CA must switch back"
+    ),
+    (RotationPhase.ROLLING_BACK, RotationStep.FINISH): Transition(
+        RotationPhase.ROLLED_BACK, "the new CA is no longer in use"
     ),
 }
 
 
-def started(
+def start_ca_rotation(
     trust: DomainTrust, rotation_id: str, now_ms: int, stolen_ms: int | None
 ) -> CertificateAuthority:
-    """Returns the fact at the start of a rotation of the authority. Raises `WrongState`."""
-    fact = _begun(trust, rotation_id, now_ms, stolen_ms)
+    """Returns the CA record that starts a rotation of a domain's CA.
+
+    Args:
+        trust: The domain's current CAs.
+        rotation_id: The ID of the new rotation.
+        now_ms: The start time, in milliseconds since the epoch.
+        stolen_ms: When the CA key was compromised, or None for a planned rotation. A compromise withdraws the current
+            CAs immediately and supersedes any rotation in progress.
+
+    Raises:
+        WrongState: If a planned rotation is requested while another rotation is in progress.
+    """
+    record = _init_rotation(trust, rotation_id, now_ms, stolen_ms)
     if stolen_ms is not None:
-        _withdraw_stolen(fact, trust, trust.certificates, stolen_ms)
-    return fact
+        _withdraw_compromised(record, trust, trust.certificates, stolen_ms)
+    return record
 
 
-def started_for_root(
+def start_root_rotation(
     trust: DomainTrust,
     rotation_id: str,
     now_ms: int,
@@ -73,90 +97,111 @@ def started_for_root(
     roots: Sequence[x509.Certificate],
     new_root: rotation_pb2.NewRoot,
 ) -> CertificateAuthority:
-    """Returns the fact at the start of a rotation of the present `roots`. Raises `WrongState`."""
+    """Returns the CA record that starts a rotation from `roots` to `new_root`.
+
+    The other arguments are as for `start_ca_rotation`. Raises `WrongState` if another rotation is in progress, or if
+    the root domain's CA is compromised.
+    """
     if any(map(trust.is_withdrawn, trust.certificates)):
         raise WrongState(
-            f"the stolen authority of {trust.fact.domain} must be replaced first; a new root would sign its key"
+            f"rotate the compromised CA of {trust.fact.domain} first; otherwise the new root would "
+            "certify its key"
         )
-    fact = _begun(trust, rotation_id, now_ms, stolen_ms)
-    fact.rotation.replaces_root = fact.rotation.signed = True
-    fact.certificates.append(new_root.ca_certificate)
-    fact.roots[:] = [*map(to_der, roots[: MAX_ROOTS - 1]), new_root.succession.next]
+    record = _init_rotation(trust, rotation_id, now_ms, stolen_ms)
+    record.rotation.replaces_root = record.rotation.signed = True
+    record.certificates.append(new_root.ca_certificate)
+    record.roots[:] = [*map(to_der, roots[: MAX_ROOTS - 1]), new_root.succession.next]
     if stolen_ms is None:
-        fact.successions.append(new_root.succession)
-        del fact.successions[:-MAX_SUCCESSIONS]
+        record.successions.append(new_root.succession)
+        del record.successions[:-MAX_SUCCESSIONS]
     else:
-        # The thief can sign a succession, too. So none is published, and nobody learns to rely on one.
-        del fact.successions[:]
-        _withdraw_stolen(fact, trust, roots, stolen_ms)
-    return fact
+        # The attacker could also sign a succession with the old root, so publish none. The new root must be distributed
+        # out of band.
+        del record.successions[:]
+        _withdraw_compromised(record, trust, roots, stolen_ms)
+    return record
 
 
-def signed(trust: DomainTrust, certificate: x509.Certificate) -> CertificateAuthority:
-    """Returns the fact with the certificate of the new authority. Raises `WrongState`."""
+def add_signed_ca(trust: DomainTrust, certificate: x509.Certificate) -> CertificateAuthority:
+    """Returns the CA record with the new CA's certificate added.
+
+    Raises `WrongState` if no signature is pending or the key has been used before.
+    """
     if not trust.awaits_signature:
-        raise WrongState(f"no new authority of {trust.fact.domain} waits to be signed")
+        raise WrongState(f"domain {trust.fact.domain} has no new CA awaiting a signature")
     if key_hash_of(certificate) in (*map(key_hash_of, trust.certificates), *trust.withdrawn):
-        raise WrongState(f"an authority of {trust.fact.domain} has had this key already")
-    fact = deepcopy(trust.fact)
-    fact.certificates.append(to_der(certificate))
-    fact.rotation.signed = True
-    return fact
+        raise WrongState(f"this key has already been used by a CA of domain {trust.fact.domain}")
+    record = deepcopy(trust.fact)
+    record.certificates.append(to_der(certificate))
+    record.rotation.signed = True
+    return record
 
 
-def allows(trust: DomainTrust, step: Step) -> bool:
-    """Tells whether a rotation runs whose phase has a transition for a step."""
-    return trust.is_rotating and (Phase(trust.rotation.phase), step) in TRANSITIONS
+def is_step_allowed(trust: DomainTrust, step: RotationStep) -> bool:
+    """Returns whether a rotation is in progress and its current phase allows `step`."""
+    return trust.is_rotating and (RotationPhase(trust.rotation.phase), step) in TRANSITIONS
 
 
-def advanced(trust: DomainTrust, step: Step, now_ms: int) -> CertificateAuthority:
-    """Returns the fact after a step. Raises `WrongState` if the phase does not allow the step."""
+def apply_step(trust: DomainTrust, step: RotationStep, now_ms: int) -> CertificateAuthority:
+    """Returns the CA record after applying `step`. Raises `WrongState` if the step is not allowed."""
     rotation, domain = trust.rotation, trust.fact.domain
     if not trust.is_rotating:
         raise WrongState(
-            f"no rotation of {domain} runs; begin one: souverixctl pki rotation start {domain}"
+            f"no CA rotation is in progress for {domain}; start one with: souverixctl pki rotation "
+            f"start {domain}"
         )
-    phase = Phase(rotation.phase)
+    phase = RotationPhase(rotation.phase)
     transition = TRANSITIONS.get((phase, step))
     if transition is None:
-        steps = " or ".join(_word(each) for at, each in TRANSITIONS if at is phase)
-        raise WrongState(f"the rotation of {domain} is {_word(phase)}; it can only {steps}")
-    if step == Step.ROLL_BACK and rotation.HasField("compromise_time"):
-        raise WrongState(f"the old key of {domain} was stolen; there is no way back to it")
-    if step == Step.SWITCH and not rotation.signed:
-        raise WrongState(f"the new authority of {domain} has no certificate yet")
-    fact, certificates = deepcopy(trust.fact), list(trust.fact.certificates)
-    fact.rotation.phase = transition.to  # type: ignore[assignment]
-    if transition.to == Phase.SWITCHING:
-        fact.certificates[:] = certificates[-1:] + certificates[:-1]
-    elif transition.to == Phase.ROLLING_BACK:
-        fact.certificates[:] = certificates[1:] + certificates[:1]
+        steps = " or ".join(
+            _format_enum(allowed_step)
+            for from_phase, allowed_step in TRANSITIONS
+            if from_phase is phase
+        )
+        raise WrongState(
+            f"the CA rotation for {domain} is {_format_enum(phase)}; the next step must be {steps}"
+        )
+    if step == RotationStep.ROLL_BACK and rotation.HasField("compromise_time"):
+        raise WrongState(f"cannot roll back: the old key of {domain} is compromised")
+    if step == RotationStep.SWITCH and not rotation.signed:
+        raise WrongState(f"the new CA for {domain} has not been signed yet")
+    record, certificates = deepcopy(trust.fact), list(trust.fact.certificates)
+    record.rotation.phase = transition.to  # type: ignore[assignment]
+    if transition.to == RotationPhase.SWITCHING:
+        record.certificates[:] = certificates[-1:] + certificates[:-1]
+    elif transition.to == RotationPhase.ROLLING_BACK:
+        record.certificates[:] = certificates[1:] + certificates[:1]
     else:
-        _end(fact, trust, now_ms)
-    return fact
+        _finish_rotation(record, trust, now_ms)
+    return record
 
 
-def outgoing(trust: DomainTrust) -> list[x509.Certificate]:
-    """Returns the authorities and roots whose keys would be withdrawn if the rotation ended with this phase."""
-    kept = set(map(key_hash_of, _kept(trust)))
-    return [each for each in (*trust.certificates, *trust.roots) if key_hash_of(each) not in kept]
+def outgoing_certificates(trust: DomainTrust) -> list[x509.Certificate]:
+    """Returns the CAs and roots whose keys would be withdrawn if the rotation ended in its current phase."""
+    retained_keys = set(map(key_hash_of, _retained_certificates(trust)))
+    return [
+        cert
+        for cert in (*trust.certificates, *trust.roots)
+        if key_hash_of(cert) not in retained_keys
+    ]
 
 
-def _word(member: enum.Enum) -> str:
+def _format_enum(member: enum.Enum) -> str:
     return member.name.lower().replace("_", " ")
 
 
-def _begun(
+def _init_rotation(
     trust: DomainTrust, rotation_id: str, now_ms: int, stolen_ms: int | None
 ) -> CertificateAuthority:
     domain = trust.fact.domain
     if trust.is_rotating and stolen_ms is None:
         raise WrongState(
-            f"a rotation of {domain} runs already; finish it or roll it back: souverixctl get rotation {domain}"
+            f"a CA rotation is already in progress for {domain}; finish it or roll it back first (see "
+            f"`souverixctl get rotation {domain}`)"
         )
-    fact = deepcopy(trust.fact)
-    fact.certificates[:] = map(to_der, trust.certificates[: MAX_CAS - 1])
-    fact.rotation.CopyFrom(
+    record = deepcopy(trust.fact)
+    record.certificates[:] = map(to_der, trust.certificates[: MAX_CAS - 1])
+    record.rotation.CopyFrom(
         rotation_pb2.RotationState(
             id=rotation_id,
             phase=rotation_pb2.ROTATION_PHASE_PREPARING,
@@ -164,47 +209,47 @@ def _begun(
         )
     )
     if stolen_ms is not None:
-        fact.rotation.compromise_time.FromMilliseconds(stolen_ms)
-    return fact
+        record.rotation.compromise_time.FromMilliseconds(stolen_ms)
+    return record
 
 
-def _withdraw_stolen(
-    fact: CertificateAuthority,
+def _withdraw_compromised(
+    record: CertificateAuthority,
     trust: DomainTrust,
-    stolen: Sequence[x509.Certificate],
+    certificates: Sequence[x509.Certificate],
     stolen_ms: int,
 ) -> None:
-    for certificate in stolen:
+    for certificate in certificates:
         if not trust.is_withdrawn(certificate):
-            fact.withdrawn.add(certificate=to_der(certificate))
-    for each in fact.withdrawn:
-        if not each.HasField("withdraw_time"):
-            earlier_ms = each.compromise_time.ToMilliseconds() or stolen_ms
-            each.compromise_time.FromMilliseconds(min(earlier_ms, stolen_ms))
-    del fact.withdrawn[:-MAX_WITHDRAWN]
+            record.withdrawn.add(certificate=to_der(certificate))
+    for withdrawal in record.withdrawn:
+        if not withdrawal.HasField("withdraw_time"):
+            earlier_ms = withdrawal.compromise_time.ToMilliseconds() or stolen_ms
+            withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, stolen_ms))
+    del record.withdrawn[:-MAX_WITHDRAWN]
 
 
-def _kept(trust: DomainTrust) -> list[x509.Certificate]:
-    """Returns the authorities, then the roots, that stay if the rotation ends with this phase."""
+def _retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
+    """Returns the CAs, followed by the roots, that would remain if the rotation ended in its current phase."""
     certificates = trust.certificates
     if trust.rotation.phase == rotation_pb2.ROTATION_PHASE_SWITCHING:
         certificates = certificates[:1]
     elif trust.rotation.signed:
         certificates = certificates[:-1]
-    issuers = {issuer_among(each, trust.roots) for each in certificates}
+    issuers = {issuer_among(cert, trust.roots) for cert in certificates}
     return [*certificates, *(root for root in trust.roots if root in issuers)]
 
 
-def _end(fact: CertificateAuthority, trust: DomainTrust, now_ms: int) -> None:
-    kept = _kept(trust)
-    fact.certificates[:] = [to_der(each) for each in trust.certificates if each in kept]
-    fact.roots[:] = [to_der(each) for each in trust.roots if each in kept]
-    while fact.successions and fact.successions[-1].next not in fact.roots:
-        del fact.successions[-1]
-    for certificate in outgoing(trust):
+def _finish_rotation(record: CertificateAuthority, trust: DomainTrust, now_ms: int) -> None:
+    retained = _retained_certificates(trust)
+    record.certificates[:] = [to_der(cert) for cert in trust.certificates if cert in retained]
+    record.roots[:] = [to_der(root) for root in trust.roots if root in retained]
+    while record.successions and record.successions[-1].next not in record.roots:
+        del record.successions[-1]
+    for certificate in outgoing_certificates(trust):
         if not trust.is_withdrawn(certificate):
-            fact.withdrawn.add(certificate=to_der(certificate))
-    for each in fact.withdrawn:
-        if not each.HasField("withdraw_time"):
-            each.withdraw_time.FromMilliseconds(now_ms)
-    del fact.withdrawn[:-MAX_WITHDRAWN]
+            record.withdrawn.add(certificate=to_der(certificate))
+    for withdrawal in record.withdrawn:
+        if not withdrawal.HasField("withdraw_time"):
+            withdrawal.withdraw_time.FromMilliseconds(now_ms)
+    del record.withdrawn[:-MAX_WITHDRAWN]

@@ -1,4 +1,4 @@
-"""The status of a rotation, from the reports of the controllers at and below its domain. No I/O."""
+"""Aggregates a rotation's status from the progress reports of the controllers in its subtree. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -17,137 +17,143 @@ from souverix.trust.keys import public_key_hash
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import Straggler, Stragglers
 
-#: Most stragglers that a status names.
+#: Maximum number of stragglers listed in a status.
 MAX_LISTED = 256
 
-#: Longest text that is taken from a report, which a controller below has written.
-MAX_TEXT = 256
+#: Maximum length of a string copied from a downstream controller's report.
+MAX_STRING_LENGTH = 256
 
-#: Largest count that is taken from a report, so that sums fit their fields.
+#: Upper limit for straggler totals, so that they fit into their protobuf fields.
 MAX_COUNT = 10_000_000
 
-#: How the names of those begin on whom a controller reports, besides itself.
-_REPORTED = ("node:", "user:", "listen.user_address")
+#: Prefixes of the principals that a controller may report as stragglers, in addition to itself.
+_REPORTABLE_PREFIXES = ("node:", "user:", "listen.user_address")
 
 
 def report_key(domain: str) -> Key[TrustReport]:
-    """Returns the key of the report of a domain's controller."""
+    """Returns the key under which a domain's controller stores its rotation progress."""
     return Key(domain, f"trust-reports/{domain}", TRUST_REPORT)
 
 
-def progress_of(facts: Facts, domain: str, trust: DomainTrust) -> RotationProgress | None:
-    """Returns what a domain's controller has reported on the present phase of a rotation, or None."""
+def read_progress(facts: Facts, domain: str, trust: DomainTrust) -> RotationProgress | None:
+    """Returns the progress that a domain's controller has reported for the current rotation phase, if any."""
     write, rotation = facts.winner(report_key(domain)), trust.rotation
     record = get_authority_table(facts).records.get(domain)
-    # Controllers above may write in the domain too. Only its own one knows who follows, and which key it has made.
+    # Upstream controllers can also write in the domain, but only its own controller knows its stragglers and its new
+    # key.
     if write is None or record is None or write.origin.controller != record.controller:
         return None
-    for each in write.body().rotations:
-        # The domain's own controller gets its certificate with the switch. That saves an air gap one round trip.
-        knows_successor = each.signed == rotation.signed or domain == trust.fact.domain
-        if knows_successor and (each.id, each.phase) == (rotation.id, rotation.phase):
-            return each
+    for progress in write.body().rotations:
+        # The rotating domain's controller need not confirm the signed certificate, because it arrives together with the
+        # switch. This saves a round trip across an air gap.
+        knows_successor = progress.signed == rotation.signed or domain == trust.fact.domain
+        if knows_successor and (progress.id, progress.phase) == (rotation.id, rotation.phase):
+            return progress
     return None
 
 
-def request_of(facts: Facts, trust: DomainTrust) -> bytes:
-    """Returns the certificate request that waits to be signed; empty if there is none that can be signed."""
-    progress = progress_of(facts, trust.fact.domain, trust)
+def read_pending_csr(facts: Facts, trust: DomainTrust) -> bytes:
+    """Returns the CSR for a domain's new CA, or empty bytes if no valid CSR is awaiting a signature."""
+    progress = read_progress(facts, trust.fact.domain, trust)
     if progress is None or not trust.awaits_signature:
         return b""
     try:
-        key_hash = public_key_hash(verify_csr(progress.request))  # It also limits the size.
+        # Parsing also enforces the size limit.
+        key_hash = public_key_hash(verify_csr(progress.request))
     except CertificateRefused:
         return b""
     is_new = key_hash not in (*map(key_hash_of, trust.certificates), *trust.withdrawn)
     return progress.request if is_new else b""
 
 
-def status_of(
+def build_rotation_status(
     facts: Facts, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> rotation_pb2.Rotation:
-    """Returns the status. `is_reachable` tells whether what is known of a domain is current."""
-    fact = trust.fact
+    """Builds a rotation's status. `is_reachable` returns whether the information about a domain is up to date."""
+    ca_record = trust.fact
     status = rotation_pb2.Rotation(
-        domain=fact.domain,
-        certificates=fact.certificates,
-        roots=fact.roots,
-        withdrawn=fact.withdrawn,
-        request=request_of(facts, trust),
+        domain=ca_record.domain,
+        certificates=ca_record.certificates,
+        roots=ca_record.roots,
+        withdrawn=ca_record.withdrawn,
+        request=read_pending_csr(facts, trust),
     )
     if not trust.rotation.id:
         return status
     status.state.CopyFrom(trust.rotation)
-    parts = list(_parts(facts, trust, is_reachable))
-    listed = [each for part in parts for each in part.listed]
-    listed.sort(
-        key=lambda each: (
-            not each.principal.startswith(("ca:", "controller:")),
-            each.state != rotation_pb2.STRAGGLER_STATE_MANUAL,
+    reports = list(_collect_stragglers(facts, trust, is_reachable))
+    stragglers = [straggler for report in reports for straggler in report.listed]
+    stragglers.sort(
+        key=lambda straggler: (
+            not straggler.principal.startswith(("ca:", "controller:")),
+            straggler.state != rotation_pb2.STRAGGLER_STATE_MANUAL,
         )
     )
-    status.stragglers.listed.extend(listed[:MAX_LISTED])
+    status.stragglers.listed.extend(stragglers[:MAX_LISTED])
     for field in ("count", "blocking_count", "offline_count"):
-        total = sum(getattr(part, field) for part in parts)
+        total = sum(getattr(report, field) for report in reports)
         setattr(status.stragglers, field, min(total, MAX_COUNT))
     return status
 
 
-def _parts(
+def _collect_stragglers(
     facts: Facts, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> Iterator[Stragglers]:
-    table, top = get_authority_table(facts), trust.fact.domain
+    table, rotating_domain = get_authority_table(facts), trust.fact.domain
     if trust.awaits_signature:
-        has_parent = bool(table.records[top].parent)
-        yield _one(
-            top,
-            f"ca:{top}",
+        has_parent = bool(table.records[rotating_domain].parent)
+        yield _single_blocker(
+            rotating_domain,
+            f"ca:{rotating_domain}",
             rotation_pb2.STRAGGLER_STATE_WAITING
             if has_parent
             else rotation_pb2.STRAGGLER_STATE_MANUAL,
-            "is not signed yet; where no controller has the authority above: souverixctl pki rotation sign",
+            "the new CA is not signed yet; if the parent CA is kept offline, run: souverixctl pki "
+            "rotation sign",
         )
-    for domain in table.subtree_of(top):
+    for domain in table.subtree_of(rotating_domain):
         record = table.records.get(domain)
         if record is None or not record.controller:
             continue
-        name, progress = f"controller:{record.controller}", progress_of(facts, domain, trust)
+        name, progress = f"controller:{record.controller}", read_progress(facts, domain, trust)
         if progress is not None and (
             is_reachable(domain) or not progress.stragglers.blocking_count
         ):
-            yield _bounded(table, domain, progress.stragglers)
+            yield _sanitize_report(table, domain, progress.stragglers)
         elif is_reachable(domain):
             reason = "has not reported on this phase yet"
-            yield _one(domain, name, rotation_pb2.STRAGGLER_STATE_WAITING, reason)
+            yield _single_blocker(domain, name, rotation_pb2.STRAGGLER_STATE_WAITING, reason)
         else:
-            reason = "cannot be reached; it follows and reports over its link, or by bundles"
-            yield _one(domain, name, rotation_pb2.STRAGGLER_STATE_UNKNOWN, reason)
+            reason = "is unreachable; it will catch up and report when it reconnects or exchanges bundles"
+            yield _single_blocker(domain, name, rotation_pb2.STRAGGLER_STATE_UNKNOWN, reason)
             if progress is not None:
-                yield _bounded(table, domain, progress.stragglers)
+                yield _sanitize_report(table, domain, progress.stragglers)
 
 
-def _one(
+def _single_blocker(
     domain: str, principal: str, state: rotation_pb2.StragglerState, reason: str
 ) -> Stragglers:
     straggler = Straggler(domain=domain, principal=principal, state=state, reason=reason)
     return Stragglers(listed=[straggler], count=1, blocking_count=1)
 
 
-def _bounded(table: AuthorityTable, domain: str, reported: Stragglers) -> Stragglers:
-    """Returns what the controller of a domain may say: it names no other controller, and no domain outside its own."""
-    own = f"controller:{table.records[domain].controller}"
-    listed = (
+def _sanitize_report(table: AuthorityTable, domain: str, report: Stragglers) -> Stragglers:
+    """Sanitizes a controller's report so that it cannot name other controllers or domains outside its subtree."""
+    reporter = f"controller:{table.records[domain].controller}"
+    stragglers = (
         Straggler(
-            domain=each.domain if table.is_within(each.domain, domain) else domain,
-            principal=each.principal[:MAX_TEXT] if each.principal.startswith(_REPORTED) else own,
-            state=each.state,
-            reason=each.reason[:MAX_TEXT],
+            domain=straggler.domain if table.is_within(straggler.domain, domain) else domain,
+            principal=straggler.principal[:MAX_STRING_LENGTH]
+            if straggler.principal.startswith(_REPORTABLE_PREFIXES)
+            else reporter,
+            state=straggler.state,
+            reason=straggler.reason[:MAX_STRING_LENGTH],
         )
-        for each in reported.listed[:MAX_LISTED]
+        for straggler in report.listed[:MAX_LISTED]
     )
     return Stragglers(
-        listed=listed,
-        count=reported.count,
-        blocking_count=reported.blocking_count,
-        offline_count=reported.offline_count,
+        listed=stragglers,
+        count=report.count,
+        blocking_count=report.blocking_count,
+        offline_count=report.offline_count,
     )

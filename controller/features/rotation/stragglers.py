@@ -1,4 +1,4 @@
-"""Finds those who have not followed a rotation, among this controller, its nodes and relays, and its people."""
+"""Finds stragglers: the nodes, relays and users, or this controller itself, that are not ready for a rotation step."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.features.rotation.people import People
-from controller.features.rotation.phases import outgoing
+from controller.features.rotation.people import UserTracker
+from controller.features.rotation.phases import outgoing_certificates
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import exists, find_node_home, subject_domains
@@ -31,42 +31,46 @@ from souverix.v1.rotation_pb2 import STRAGGLER_STATE_WAITING as WAITING
 from souverix.v1.rotation_pb2 import Straggler, Stragglers, StragglerState
 from souverix.v1.trust_pb2 import InstalledTrust
 
-#: Most stragglers that one controller names in its report.
+#: Maximum number of stragglers listed in a controller's report.
 MAX_LISTED = 32
 
-#: Nodes that are looked at without a pause: a few milliseconds.
-NODES_AT_ONCE = 100
+#: Number of nodes checked before yielding to the event loop (a few milliseconds of work).
+NODES_PER_SLICE = 100
 
 
 @dataclass(frozen=True)
-class Demand:
-    """What the present phase of a running rotation demands of the holder of a certificate."""
+class PhaseRequirements:
+    """The requirements that the current rotation phase places on certificate holders."""
 
     trust: DomainTrust
 
     @cached_property
     def is_preparing(self) -> bool:
-        """Whether nobody uses the new authority or root yet."""
+        """Whether the new CA or root is still being distributed and is not in use yet."""
         return self.trust.rotation.phase == rotation_pb2.ROTATION_PHASE_PREPARING
 
     @cached_property
     def is_theft(self) -> bool:
-        """Whether the old key was stolen."""
+        """Whether the old key was compromised."""
         return self.trust.rotation.HasField("compromise_time")
 
     @cached_property
     def outgoing_keys(self) -> frozenset[bytes]:
-        """The hashes of the keys whose certificates must be replaced."""
+        """Hashes of the CA keys whose issued certificates must be replaced."""
         if self.is_preparing:
             return frozenset()
-        return frozenset((*map(key_hash_of, outgoing(self.trust)), *self.trust.withdrawn))
+        return frozenset(
+            (*map(key_hash_of, outgoing_certificates(self.trust)), *self.trust.withdrawn)
+        )
 
     def is_refused(self, issuer_key: bytes) -> bool:
-        """Tells whether a holder is locked out already, so that a step need not wait for it."""
+        """Returns whether certificates from `issuer_key` are already rejected, so the rotation need not wait
+        for them.
+        """
         return self.is_theft or issuer_key in self.trust.withdrawn
 
     def stolen_ms(self, issuer_key: bytes) -> int | None:
-        """Returns the time before which a holder's key must have been pinned; None if any time will do."""
+        """Returns the compromise time before which an agent key must have been pinned, or None if there is none."""
         withdrawn = self.trust.withdrawn
         if issuer_key in withdrawn:
             return withdrawn[issuer_key].first_theft_ms(withdrawn.values())
@@ -74,40 +78,49 @@ class Demand:
 
     @cached_property
     def authority(self) -> bytes:
-        """The id of the domain's authority that is in use."""
+        """The certificate ID of the domain's active CA."""
         return certificate_id(self.trust.certificates[0])
 
     @cached_property
     def _root(self) -> bytes:
-        """The id of the root that must be trusted; empty if the root is not replaced."""
+        """The certificate ID of the root that must be trusted, or empty if the root is not being rotated."""
         trust = self.trust
         root = issuer_among(trust.certificates[-1 if self.is_preparing else 0], trust.roots)
         return certificate_id(root) if root and trust.rotation.replaces_root else b""
 
-    def lacks(self, issuer_key: bytes, held: InstalledTrust | None) -> str:
-        """Returns what a holder lacks; empty if nothing. `held` is None if it has not told what it has."""
+    def lacks(self, issuer_key: bytes, installed_trust: InstalledTrust | None) -> str:
+        """Describes the first requirement that a certificate holder does not meet, or returns an empty string.
+
+        `installed_trust` is None if the holder has not reported its installed roots and CAs.
+        """
         if issuer_key in self.outgoing_keys:
-            is_gone = issuer_key in self.trust.withdrawn
-            return f"has a certificate of {'a withdrawn authority' if is_gone else 'the authority that goes'}"
+            is_withdrawn = issuer_key in self.trust.withdrawn
+            return (
+                f"has a certificate from {'a withdrawn CA' if is_withdrawn else 'the outgoing CA'}"
+            )
         if not self._root:
             return ""
-        if held is None:
-            return "is not known to trust the root"
-        if self._root not in held.roots:
-            return "does not trust the root yet"
-        if not self.is_preparing and held.authorities and self.authority not in held.authorities:
-            return "presents a chain to the root that goes"
+        if installed_trust is None:
+            return "has not reported which roots it trusts"
+        if self._root not in installed_trust.roots:
+            return "does not trust the required root yet"
+        if (
+            not self.is_preparing
+            and installed_trust.authorities
+            and self.authority not in installed_trust.authorities
+        ):
+            return "still presents a certificate chain to the outgoing root"
         return ""
 
 
-class _Found(NamedTuple):
+class _StragglerEntry(NamedTuple):
     straggler: Straggler
-    #: Hash of the key that has issued its certificate; empty if that is not known.
+    #: Hash of the CA key that issued the straggler's certificate, or empty if unknown.
     issuer_key: bytes = b""
 
 
 class StragglerSearch:
-    """The search of one leader. `issuer` is None if the controller holds no authority."""
+    """Finds this controller's rotation stragglers. `issuer` is None if the controller has no CA."""
 
     def __init__(
         self,
@@ -115,7 +128,7 @@ class StragglerSearch:
         authenticator: CertificateAuthenticator,
         issuer: Issuer | None,
         links: Links,
-        people: People,
+        users: UserTracker,
     ) -> None:
         self._replica = replica
         self._state = replica.state
@@ -123,82 +136,105 @@ class StragglerSearch:
         self._credentials = authenticator.credentials
         self._issuer = issuer
         self._links = links
-        self.people = people
+        self.people = users
 
     async def find(self, trust: DomainTrust, *, lacks_key: bool) -> Stragglers:
-        """Returns who has not followed the running rotation of the own domain, or of one above.
+        """Returns the stragglers for an active rotation of the local domain or an ancestor.
 
-        `lacks_key` tells that this controller does not have the key of its new authority.
+        `lacks_key` is true if this controller does not have the private key of its new CA.
         """
-        demand = Demand(trust)
-        controller = list(self._controller(demand, lacks_key))
-        found = [*self._people(demand), *[each async for each in self._machines(demand)]]
-        others = [each.straggler for each in found]
-        counted = [each.straggler for each in found if not demand.is_refused(each.issuer_key)]
-        offline_count = sum(each.state == OFFLINE for each in counted)
-        others.sort(key=lambda each: each.state != MANUAL)
+        requirements = PhaseRequirements(trust)
+        own_stragglers = list(self._controller(requirements, lacks_key))
+        entries = [
+            *self._people(requirements),
+            *[entry async for entry in self._machines(requirements)],
+        ]
+        clients = [entry.straggler for entry in entries]
+        awaited_clients = [
+            entry.straggler for entry in entries if not requirements.is_refused(entry.issuer_key)
+        ]
+        offline_count = sum(straggler.state == OFFLINE for straggler in awaited_clients)
+        clients.sort(key=lambda straggler: straggler.state != MANUAL)
         return Stragglers(
-            listed=[*controller, *others][:MAX_LISTED],
-            count=len(controller) + len(others),
-            blocking_count=len(controller) + len(counted) - offline_count,
+            listed=[*own_stragglers, *clients][:MAX_LISTED],
+            count=len(own_stragglers) + len(clients),
+            blocking_count=len(own_stragglers) + len(awaited_clients) - offline_count,
             offline_count=offline_count,
         )
 
-    def _controller(self, demand: Demand, lacks_key: bool) -> Iterator[Straggler]:
-        config, own = self._replica.config, self._credentials.current
-        issuer_key, held = key_hash_of(own.authorities[0]), held_by(own)
-        state, reason = WAITING, demand.lacks(issuer_key, held)
-        renews = self._issuer is not None and not (config.tls and config.tls.certificate)
+    def _controller(self, requirements: PhaseRequirements, lacks_key: bool) -> Iterator[Straggler]:
+        config, credentials = self._replica.config, self._credentials.current
+        issuer_key, installed_trust = key_hash_of(credentials.authorities[0]), held_by(credentials)
+        state, reason = WAITING, requirements.lacks(issuer_key, installed_trust)
+        renews_automatically = self._issuer is not None and not (
+            config.tls and config.tls.certificate
+        )
         if lacks_key:
-            state, reason = MANUAL, "does not have the key of its new authority; roll back"
-        elif issuer_key in demand.outgoing_keys and not renews:
+            state, reason = MANUAL, "does not have the key of its new CA; roll back the rotation"
+        elif issuer_key in requirements.outgoing_keys and not renews_automatically:
             state, reason = (
                 MANUAL,
-                f"{reason}; issue each replica another: souverixctl pki issue --replace",
+                f"{reason}; issue a new certificate for each replica: souverixctl pki issue --replace",
             )
-        elif not (reason or demand.is_preparing or demand.authority in held.authorities):
-            reason = f"its authority is not signed by the one of {demand.trust.fact.domain} yet"
+        elif not (
+            reason
+            or requirements.is_preparing
+            or requirements.authority in installed_trust.authorities
+        ):
+            reason = f"its certificate chain does not include the active CA of {requirements.trust.fact.domain} yet"
         if reason:
             yield _straggler(self._domain, f"controller:{config.controller.id}", state, reason)
 
-    def _people(self, demand: Demand) -> Iterator[_Found]:
-        for name, person in self.people.valid():
-            held = person.held if person.HasField("held") else None
-            if reason := demand.lacks(person.issuer_key, held):
-                is_refused = demand.is_refused(person.issuer_key)
-                cure = "needs a new certificate" if is_refused else "runs `souverixctl auth renew`"
-                straggler = _straggler(self._domain, name, MANUAL, f"{reason}; {cure}")
-                yield _Found(straggler, person.issuer_key)
-        has_tokens = self._replica.config.listen.user_address
-        if has_tokens and demand.is_preparing and demand.trust.rotation.replaces_root:
-            reason = "those who call with a token need the new root in their file `ca`, by hand"
-            yield _Found(_straggler(self._domain, "listen.user_address", MANUAL, reason))
+    def _people(self, requirements: PhaseRequirements) -> Iterator[_StragglerEntry]:
+        for name, user in self.people.valid():
+            installed_trust = user.held if user.HasField("held") else None
+            if reason := requirements.lacks(user.issuer_key, installed_trust):
+                is_locked_out = requirements.is_refused(user.issuer_key)
+                remedy = (
+                    "needs a new certificate"
+                    if is_locked_out
+                    else "must run `souverixctl auth renew`"
+                )
+                straggler = _straggler(self._domain, name, MANUAL, f"{reason}; {remedy}")
+                yield _StragglerEntry(straggler, user.issuer_key)
+        accepts_tokens = self._replica.config.listen.user_address
+        if (
+            accepts_tokens
+            and requirements.is_preparing
+            and requirements.trust.rotation.replaces_root
+        ):
+            reason = "users who authenticate with OIDC tokens must manually add the new root to their `ca` file"
+            yield _StragglerEntry(_straggler(self._domain, "listen.user_address", MANUAL, reason))
 
-    async def _machines(self, demand: Demand) -> AsyncIterator[_Found]:
-        if demand.is_preparing and not demand.trust.rotation.replaces_root:
+    async def _machines(self, requirements: PhaseRequirements) -> AsyncIterator[_StragglerEntry]:
+        if requirements.is_preparing and not requirements.trust.rotation.replaces_root:
             return
         state = self._state
         for domain in sorted(delivered_domains(state.authority, state.controller)):
-            async for subject in _with_pauses(sorted(state.subjects_of(domain, "nodes"))):
+            async for subject in _iterate_cooperatively(sorted(state.subjects_of(domain, "nodes"))):
                 chain = TRUST_CHAIN.read(state, domain, subject)
-                if chain is not None and (found := self._node(demand, domain, subject, chain)):
-                    yield _Found(found, chain.issuer_key)
-        enrolled = sorted(state.subjects_of(self._domain, enrollments.COLLECTION))
-        async for subject in _with_pauses(enrolled if demand.outgoing_keys else ()):
+                if chain is not None and (
+                    straggler := self._node(requirements, domain, subject, chain)
+                ):
+                    yield _StragglerEntry(straggler, chain.issuer_key)
+        enrollment_subjects = sorted(state.subjects_of(self._domain, enrollments.COLLECTION))
+        async for subject in _iterate_cooperatively(
+            enrollment_subjects if requirements.outgoing_keys else ()
+        ):
             record = ENROLLMENT.read(state, self._domain, subject) or enrollments.Record()
             node = record.tpm.node or subject.partition("/")[2]
-            if self._is_stranded(demand, node, record.certificate):
+            if self._is_stranded(requirements, node, record.certificate):
                 reason = (
                     "has never connected, so it has no pinned key; start it, or enroll it again"
                 )
-                yield _Found(_straggler(self._domain, f"node:{node}", MANUAL, reason))
+                yield _StragglerEntry(_straggler(self._domain, f"node:{node}", MANUAL, reason))
 
     def _node(
-        self, demand: Demand, domain: str, subject: str, chain: TrustChain
+        self, requirements: PhaseRequirements, domain: str, subject: str, chain: TrustChain
     ) -> Straggler | None:
         state, node = self._state, subject.removeprefix("nodes/")
-        held = chain.held if chain.HasField("held") else None
-        reason = demand.lacks(chain.issuer_key, held)
+        installed_trust = chain.held if chain.HasField("held") else None
+        reason = requirements.lacks(chain.issuer_key, installed_trust)
         if not reason:
             return None
         home = find_node_home(state, subject)
@@ -208,48 +244,65 @@ class StragglerSearch:
             and exists(state, domain, subject)
             and is_bound_to_certificate(state, self._replica.revocations, domain, node)
         ):
-            return None  # It has moved, or is deleted or revoked.
-        how, cure = self._cure(demand, domain, node, chain)
-        return _straggler(domain, f"node:{node}", how, f"{reason}; {cure}")
+            return None  # The node has been moved, deleted or revoked.
+        straggler_state, remedy = self._cure(requirements, domain, node, chain)
+        return _straggler(domain, f"node:{node}", straggler_state, f"{reason}; {remedy}")
 
     def _cure(
-        self, demand: Demand, domain: str, node: str, chain: TrustChain
+        self, requirements: PhaseRequirements, domain: str, node: str, chain: TrustChain
     ) -> tuple[StragglerState, str]:
-        rotation, is_linked = demand.trust.rotation, self._links.get(node) is not None
+        rotation, is_connected = requirements.trust.rotation, self._links.get(node) is not None
         if not chain.HasField("held"):
-            return MANUAL, "its agent does not manage its certificate: replace the files by hand"
-        if demand.is_theft and rotation.replaces_root:
-            return MANUAL, "after the switch, run `souverix-node recover --root-fingerprint` there"
+            return (
+                MANUAL,
+                "the agent does not manage its certificate, so replace the files manually",
+            )
+        if requirements.is_theft and rotation.replaces_root:
+            return (
+                MANUAL,
+                "after the switch, run `souverix-node recover --root-fingerprint` on the node",
+            )
         if self._issuer is None and not rotation.replaces_root:
-            return MANUAL, "issue it another: souverixctl pki issue --replace"
-        stolen_ms = demand.stolen_ms(chain.issuer_key)
-        if stolen_ms is not None and not is_pinned_before(self._state, domain, node, stolen_ms):
-            return MANUAL, "its key was pinned after the theft: enroll it again"
-        if is_linked:
-            return WAITING, "it is connected"
+            return MANUAL, "issue a new certificate: souverixctl pki issue --replace"
+        compromised_ms = requirements.stolen_ms(chain.issuer_key)
+        if compromised_ms is not None and not is_pinned_before(
+            self._state, domain, node, compromised_ms
+        ):
+            return MANUAL, "its key was pinned after the compromise, so enroll it again"
+        if is_connected:
+            return WAITING, "the node is connected and will update automatically"
         if not self._replica.config.listen.enrollment_address:
-            return MANUAL, "it is offline, and cannot catch up without listen.enrollment_address"
-        return OFFLINE, "it catches up when it is back"
+            return (
+                MANUAL,
+                "the node is offline and cannot catch up unless listen.enrollment_address is set",
+            )
+        return OFFLINE, "the node will catch up when it reconnects"
 
-    def _is_stranded(self, demand: Demand, node: str, der: bytes) -> bool:
-        """Tells whether a machine was enrolled by an authority that goes, and has never connected."""
+    def _is_stranded(self, requirements: PhaseRequirements, node: str, der: bytes) -> bool:
+        """Returns whether a node has a certificate from an outgoing CA and has never connected."""
         state, subject = self._state, f"nodes/{node}"
-        if any(TRUST_CHAIN.read(state, each, subject) for each in subject_domains(state, subject)):
+        if any(
+            TRUST_CHAIN.read(state, domain, subject) for domain in subject_domains(state, subject)
+        ):
             return False
         if not der or self._issuer is None:
             return False
         certificate = parse_der(der)
-        issuer = issuer_among(certificate, demand.trust.certificates)
-        can_return = utc_now() < certificate.not_valid_after_utc + self._issuer.recovery
-        return can_return and issuer is not None and key_hash_of(issuer) in demand.outgoing_keys
+        issuer = issuer_among(certificate, requirements.trust.certificates)
+        is_recoverable = utc_now() < certificate.not_valid_after_utc + self._issuer.recovery
+        return (
+            is_recoverable
+            and issuer is not None
+            and key_hash_of(issuer) in requirements.outgoing_keys
+        )
 
 
 def _straggler(domain: str, principal: str, state: StragglerState, reason: str) -> Straggler:
     return Straggler(domain=domain, principal=principal, state=state, reason=reason)
 
 
-async def _with_pauses(subjects: Iterable[str]) -> AsyncIterator[str]:
+async def _iterate_cooperatively(subjects: Iterable[str]) -> AsyncIterator[str]:
     for count, subject in enumerate(subjects, 1):
         yield subject
-        if count % NODES_AT_ONCE == 0:
+        if count % NODES_PER_SLICE == 0:
             await asyncio.sleep(0)

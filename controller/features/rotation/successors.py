@@ -1,4 +1,4 @@
-"""Declares for the successor of a moved domain a theft that was declared for that domain: it has kept the key."""
+"""Propagates a CA compromise from a moved domain to its successor, which uses the same CA key."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
 
 
-class TheftsAfterMoves(Reconciler[str]):
-    """Each key is the successor in a move that this controller leads."""
+class CompromisePropagator(Reconciler[str]):
+    """Starts emergency rotations for successor domains. Queue keys are the successors of locally coordinated moves."""
 
     def begin(self) -> None:
-        """Adds all successors."""
+        """Queues all successor domains."""
         self.queue.add_all(move.successor for move in coordinated_moves(self.state))
 
     def note(self, applied: AppliedCommit) -> None:
-        """Adds all successors after a change of an authority. The declaration of a successor is one."""
+        """Queues all successor domains when a CA record changes, which includes the creation of a successor."""
         if applied.of(CERTIFICATE_AUTHORITY):
             self.begin()
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        before = read_domain_trust(self.state, key)
+        trust = read_domain_trust(self.state, key)
         for move in coordinated_moves(self.state):
-            has_kept_key = move.successor == key and MovePhase(move.phase) in COPYING_PHASES
-            if has_kept_key and before and (theft := self._undeclared(move, before)):
-                return partial(self._declare, before=before, theft=theft)
+            shares_key = move.successor == key and MovePhase(move.phase) in COPYING_PHASES
+            if shares_key and trust and (theft := self._undeclared(move, trust)):
+                return partial(self._declare, before=trust, theft=theft)
         return None
 
     def _undeclared(self, move: DomainMove, successor: DomainTrust) -> tuple[str, int] | None:
-        """Returns the id of the rotation and the time of a theft that the successor's fact lacks, or None."""
+        """Returns the rotation ID and time of a compromise that the successor has not recorded yet, if any."""
         for write in self.state.siblings(trust_key(move.source)):
             source = DomainTrust.of(write.body())
             for key, withdrawn in source.withdrawn.items() if is_before_cutoff(move, write) else ():
@@ -47,13 +47,15 @@ class TheftsAfterMoves(Reconciler[str]):
         return None
 
     def _declare(self, proposal: Proposal, before: DomainTrust, theft: tuple[str, int]) -> None:
-        present = read_domain_trust(proposal, before.fact.domain)
-        if present is not None and present.fact == before.fact:
-            rotation_id, stolen_ms = theft
-            fact = phases.started(before, rotation_id, proposal.wall_ms, stolen_ms)
-            proposal.write(*trust_key(fact.domain), fact, principal=self.principal)
+        current = read_domain_trust(proposal, before.fact.domain)
+        if current is not None and current.fact == before.fact:
+            rotation_id, compromised_ms = theft
+            ca_record = phases.start_ca_rotation(
+                before, rotation_id, proposal.wall_ms, compromised_ms
+            )
+            proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
             write_audit(
                 proposal,
-                audit_record(fact, self.principal, "move"),
+                audit_record(ca_record, self.principal, "move"),
                 domain=proposal.identity.domain,
             )

@@ -1,4 +1,4 @@
-"""The keys for the secrets of whole domains. `controller.pki.secret_delivery` delivers the secrets."""
+"""Manages the encryption keys for domain secrets. The secrets are delivered by `controller.pki.secret_delivery`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from souverix.v1 import secret_pb2
 
 
 def install(host: Host) -> None:
-    """Serves the keys, and makes, wraps and replaces them."""
+    """Registers the secret service, and the reconciler that creates, wraps and rotates domain keys."""
     reconciler = SecretKeyReconciler(host.replica)
     host.serve(secret_pb2, SecretService(host.replica, reconciler))
     host.run_on_leader(reconciler)

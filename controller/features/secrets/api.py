@@ -1,4 +1,4 @@
-"""SecretService."""
+"""SecretService: provides the public keys for encrypting domain secrets, and lists the secrets in use."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from souverix.v1 import secret_pb2
 
 
 class SecretService(ServicePart):
-    """The service of one replica."""
+    """Implements the SecretService RPCs."""
 
     def __init__(self, replica: Replica, reconciler: SecretKeyReconciler) -> None:
         super().__init__(replica)
@@ -34,18 +34,22 @@ class SecretService(ServicePart):
     async def request_secret_key(
         self, request: secret_pb2.RequestSecretKeyRequest, caller: Caller
     ) -> secret_pb2.RequestSecretKeyResponse:
-        """Returns a domain's key, if it is here.
+        """Returns a domain's public key. If it does not exist yet, triggers its creation and returns no key.
 
-        Raises `NotFound`, `DomainOutOfScope` for a domain above, and `InRecoveryMode` if this controller or the key's holder
-        is in recovery mode.
+        Raises:
+            NotFound: If the domain does not exist.
+            DomainOutOfScope: If the domain is upstream of this controller.
+            InRecoveryMode: If this controller or the key's owner is in recovery mode.
         """
         state, domain = self._state, check_id(request.domain, "domain")
         check_domain(state, domain)
         controller = delivering_controller(state.authority, domain)
-        # From below, it cannot be seen whether a controller in another branch was excluded since.
+        # An upstream key may be outdated, because this controller cannot see whether a controller in another branch has
+        # been revoked or retired.
         if not state.authority.is_within(domain, self._replica.config.controller.domain):
             raise DomainOutOfScope(
-                f"domain {domain} is above this controller; ask {controller} for its key",
+                f"domain {domain} is upstream of this controller; request its encryption key from "
+                f"{controller}",
                 domain=domain,
             )
         recovery.require_not_recovering(state, self._replica.identity, "accept new domain secrets")
@@ -62,37 +66,44 @@ class SecretService(ServicePart):
         self, request: secret_pb2.ListSecretsRequest, caller: Caller
     ) -> secret_pb2.ListSecretsResponse:
         """Returns a page of secrets."""
-        found = {
+        secrets = {
             f"{secret.resource} {secret.field} {secret.id}": secret
             for domain in DomainScope(self._replica, request).domains()
             if self._replica.authorizer.allows(Role.VIEWER, caller, domain)
             for secret in secrets_in_domain(self._state, domain)
         }
-        readable = self._domains_readable_by(request.readable_by) if request.readable_by else None
+        readable_domains = (
+            self._domains_readable_by(request.readable_by) if request.readable_by else None
+        )
         is_lost = cache(self._keys.is_lost)
-        is_held = cache(lambda name: self._keys.private(name) is not None)
+        has_private_key = cache(lambda name: self._keys.private(name) is not None)
 
-        def shown(item: str) -> secret_pb2.Secret | None:
-            secret = found[item]
+        def build_entry(sort_key: str) -> secret_pb2.Secret | None:
+            secret = secrets[sort_key]
             domain = domain_of(secret.key)
-            if readable is not None and domain not in readable:
+            if readable_domains is not None and domain not in readable_domains:
                 return None
-            present = current_secret_key(self._state, domain)
-            secret.key_replaced = present is None or present.name != secret.key
-            if is_held(secret.key):
+            current_key = current_secret_key(self._state, domain)
+            secret.key_replaced = current_key is None or current_key.name != secret.key
+            if has_private_key(secret.key):
                 secret.key_lost = False
             elif is_lost(secret.key):
                 secret.key_lost = True
             return secret
 
-        return paginate(request, sorted(found), shown)
+        return paginate(request, sorted(secrets), build_entry)
 
     def _domains_readable_by(self, reader: str) -> set[str]:
         tree = self._state.authority
-        top = reader if reader in tree.records else tree.domain_served_by(reader)
+        reader_domain = reader if reader in tree.records else tree.domain_served_by(reader)
         return {
             domain
-            for served in (tree.subtree_of(top) if top in tree.records else ())
-            if (controller := tree.records[served].controller)
-            for domain in (*(tree.path_of(served) or ()), *tree.domains_represented_by(controller))
+            for subdomain in (
+                tree.subtree_of(reader_domain) if reader_domain in tree.records else ()
+            )
+            if (controller := tree.records[subdomain].controller)
+            for domain in (
+                *(tree.path_of(subdomain) or ()),
+                *tree.domains_represented_by(controller),
+            )
         }

@@ -1,6 +1,7 @@
-"""Publishes the keys of this controller's domains, and wraps them for the controllers below.
+"""Publishes the secret encryption keys for this controller's domains, and wraps them for downstream controllers.
 
-Nothing is written until a client asks for a key, here or at a controller above, or until the seed must be replaced.
+Keys are created lazily, when a client requests a key from this or an upstream controller, or when the key seed must be
+replaced.
 """
 
 from __future__ import annotations
@@ -21,15 +22,16 @@ from souverix.trust.secret_messages import check_domain_key, confirmed, domain_k
 from souverix.v1.audit_pb2 import AuditRecord
 from souverix.v1.secret_pb2 import SecretKey
 
-#: How many replaced keys of a domain a new controller gets. Each takes about 60 bytes in the domain's fact.
+#: Maximum number of a domain's previous keys that a new controller receives. A key adds about 60 bytes to the published
+#: record.
 MAX_EARLIER_KEYS = 1000
 
-#: Seconds between two looks at whether this controller's certificate comes from other authorities.
+#: Interval between checks for a change in this controller's CA chain, in seconds.
 RECHECK_S = 30.0
 
 
 class SecretKeyReconciler(Reconciler[str]):
-    """Its keys are the domains of this controller's subtree."""
+    """Publishes and wraps domain keys. Queue keys are the domains in this controller's subtree."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
@@ -38,13 +40,13 @@ class SecretKeyReconciler(Reconciler[str]):
         self._is_requested = False
 
     def request(self) -> None:
-        """Has the keys made, unless they exist."""
+        """Triggers the creation of any missing keys."""
         if not self._is_requested:
             self._is_requested = True
             self.begin()
 
     def begin(self) -> None:
-        """Adds all domains, if keys are needed."""
+        """Queues all domains in the subtree, if keys are needed."""
         self._add_subtree(self._domain)
 
     def note(self, applied: AppliedCommit) -> None:
@@ -52,16 +54,17 @@ class SecretKeyReconciler(Reconciler[str]):
         if applied.authority_changed or applied.of(STREAM_SEALED, LOG_ROLLED_BACK):
             self.begin()
         for key in applied.of(SECRET_KEY):
-            is_below = self.state.authority.is_within(key.domain, self._domain)
-            self._add_subtree(key.domain if is_below else self._domain)
+            is_in_subtree = self.state.authority.is_within(key.domain, self._domain)
+            self._add_subtree(key.domain if is_in_subtree else self._domain)
 
     def _add_subtree(self, domain: str) -> None:
         tree = self.state.authority
-        published = (
-            self.state.siblings(published_key(d)) for d in tree.path_of(self._domain) or ()
+        published_keys = (
+            self.state.siblings(published_key(ancestor))
+            for ancestor in tree.path_of(self._domain) or ()
         )
-        # A revoked or moved controller replaces its seed at once, so that the next backup has it.
-        if self._is_requested or self._keys.is_seed_outdated or any(published):
+        # A revoked or moved controller replaces its seed immediately, so that the next backup includes the new seed.
+        if self._is_requested or self._keys.is_seed_outdated or any(published_keys):
             self.queue.add_all(tree.subtree_of(domain))
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -69,8 +72,8 @@ class SecretKeyReconciler(Reconciler[str]):
         if self.replica.is_recovering:
             return None
         if self.replica.membership_copies.has_work():
-            # A peer that returns a key after a restore must also return the exclusion that caused it, and that
-            # exclusion must take effect before the key is wrapped.
+            # Sync membership copies first. A peer that returns a rotated key after a restore must also return the
+            # revocation or retirement that caused the rotation, and that must take effect before the key is wrapped.
             return MEMBERSHIP_RETRY_S
         tree = self.state.authority
         if key in tree.domains_represented_by(self.me):
@@ -81,26 +84,44 @@ class SecretKeyReconciler(Reconciler[str]):
         replica, entry = self.replica, self._keys.seed_entry
         if replica.keys.store.get(entry) is None:
             await replica.keys.share(replica.journal(), {entry: new_seed()})
-        new, old = self._keys.public(domain), current_secret_key(self.state, domain) or SecretKey()
+        new_key, old_key = (
+            self._keys.public(domain),
+            current_secret_key(self.state, domain) or SecretKey(),
+        )
         if replica.credentials is not None:
-            message = domain_key_message(new)
-            new.key.CopyFrom(confirmed(new.key.public_key, message, replica.credentials.current))
-        if new.name == old.name and new.key.certificates[1:] == old.key.certificates[1:]:
+            message = domain_key_message(new_key)
+            new_key.key.CopyFrom(
+                confirmed(new_key.key.public_key, message, replica.credentials.current)
+            )
+        if (
+            new_key.name == old_key.name
+            and new_key.key.certificates[1:] == old_key.key.certificates[1:]
+        ):
             return RECHECK_S
-        earlier = [name for name in key_names(self.state, domain) if name != new.name]
-        new.earlier_names.extend(earlier[-MAX_EARLIER_KEYS:])
-        return partial(self._write, "secret_key.published", published_key(domain), new.name, new)
+        previous_names = [name for name in key_names(self.state, domain) if name != new_key.name]
+        new_key.earlier_names.extend(previous_names[-MAX_EARLIER_KEYS:])
+        return partial(
+            self._write, "secret_key.published", published_key(domain), new_key.name, new_key
+        )
 
     def _wrap_for(self, domain: str) -> ReconcileResult:
-        """Wraps the next key that a domain's controller lacks. Raises `CertificateRefused` if its own is forged."""
+        """Wraps the next key that a domain's controller does not have yet.
+
+        Raises `CertificateRefused` if that controller's published key cannot be authenticated.
+        """
         tree, recipient = self.state.authority, current_secret_key(self.state, domain)
         if recipient is None:
             return None
-        path, own = tree.path_of(domain) or (), tree.domains_represented_by(self.me)
-        for name in (name for each in path if each in own for name in key_names(self.state, each)):
-            fact = wrapped_key(domain, name)
-            known = fact.read(self.state)
-            if known is not None and known.controller_key == recipient.controller_key:
+        path, own_domains = tree.path_of(domain) or (), tree.domains_represented_by(self.me)
+        for name in (
+            name
+            for ancestor in path
+            if ancestor in own_domains
+            for name in key_names(self.state, ancestor)
+        ):
+            record_key = wrapped_key(domain, name)
+            existing = record_key.read(self.state)
+            if existing is not None and existing.controller_key == recipient.controller_key:
                 continue
             if (key := self._keys.private(name)) is not None:
                 if self.replica.credentials is not None:
@@ -108,15 +129,17 @@ class SecretKeyReconciler(Reconciler[str]):
                         recipient, domain, path, self.replica.credentials.current.roots
                     )
                 body = wrap_key(name, key, recipient.controller_key)
-                return partial(self._write, "secret_key.wrapped", fact, name, body)
+                return partial(self._write, "secret_key.wrapped", record_key, name, body)
         return None
 
-    def _write(self, action: str, fact: Key, name: str, body: Any, proposal: Proposal) -> None:
+    def _write(
+        self, action: str, record_key: Key, name: str, body: Any, proposal: Proposal
+    ) -> None:
         if self.replica.is_recovering or must_resume(self.state, self._domain):
             return  # Recovery mode has started since `reconcile`, or is about to resume.
-        if fact.domain in self.state.authority.records:
-            proposal.write(*fact, body, principal=self.principal)
+        if record_key.domain in self.state.authority.records:
+            proposal.write(*record_key, body, principal=self.principal)
             record = AuditRecord(
-                action=action, resource=f"domains/{fact.domain}", details={"key": name}
+                action=action, resource=f"domains/{record_key.domain}", details={"key": name}
             )
             self.audit(proposal, self._domain, record)

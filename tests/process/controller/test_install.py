@@ -19,7 +19,7 @@ from controller.app import assemble
 from controller.config.file import load_config
 from controller.config.service import find_service
 from controller.diagnosis.doctor import load_as_service
-from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.making import BackupBuilder, BackupSources
 from controller.install import host, restore
 from controller.install.init import init_command
 from controller.install.replica import write_referenced_files
@@ -145,7 +145,7 @@ def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
             sources = BackupSources(
                 running.replica, running.blobs, running.payloads.store, settings
             )
-            maker = BackupMaker(sources, None)
+            maker = BackupBuilder(sources, None)
             await maker.begin()
             (root / "backup").write_bytes(b"".join([each async for each in maker.pieces()]))
 

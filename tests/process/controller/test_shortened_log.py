@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from controller.config.sections import LogSection
-from controller.features.backup.making import BackupMaker, BackupSources
-from controller.features.backup.restoring import check, restore
+from controller.features.backup.making import BackupBuilder, BackupSources
+from controller.features.backup.restoring import restore, verify_backup
 from controller.replica.blobs import BlobStore
 from controller.replica.configured_log import open_log
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -31,7 +31,7 @@ async def test_old_events_may_be_removed_during_a_backup(
 ) -> None:
     await archived(leader, 150)
     stores = BlobStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
-    backup = BackupMaker(BackupSources(leader.replica, *stores, None))
+    backup = BackupBuilder(BackupSources(leader.replica, *stores, None))
     manifest = await backup.begin()
     pieces = backup.pieces()
     file = await anext(pieces) + await anext(pieces)
@@ -39,7 +39,7 @@ async def test_old_events_may_be_removed_during_a_backup(
     file += b"".join([piece async for piece in pieces])
 
     reader = BackupReader(io.BytesIO(file))
-    check(reader, lambda _: None)
+    verify_backup(reader, lambda _: None)
     own = leader.replica.config
     config = replace(
         own,

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from controller.features.rotation.reconciler import SPARE
+from controller.features.rotation.reconciler import SPARE_KEY_PREFIX
 from controller.pki.key_store import CA_ENTRY, KeyStore
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
@@ -54,7 +54,7 @@ def test_keys_are_protected_and_never_overwritten(tmp_path: Path) -> None:
     assert read_authority(tmp_path / "region-a/ca", None, utc_now()).path == ("global", "region-a")
 
 
-@pytest.mark.parametrize(("entry", "says"), [(CA_ENTRY, "rotated\n"), (f"{SPARE}1", "")])
+@pytest.mark.parametrize(("entry", "says"), [(CA_ENTRY, "rotated\n"), (f"{SPARE_KEY_PREFIX}1", "")])
 def test_the_ansible_role_sees_that_the_key_store_has_the_authority(
     tmp_path: Path, entry: str, says: str
 ) -> None:

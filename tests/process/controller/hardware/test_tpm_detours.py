@@ -14,7 +14,7 @@ import pytest
 
 from controller.features.attention.checks.enrollments import TPM_CLEARED
 from controller.features.enrollment import join, tpms
-from controller.features.rotation.stragglers import Demand, StragglerSearch
+from controller.features.rotation.stragglers import PhaseRequirements, StragglerSearch
 from controller.fleet.trust import read_domain_trust
 from federation.events.aspects import ATTESTATION, LINK_STATE, NODE_SPEC, TRUST_CHAIN
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
@@ -126,7 +126,7 @@ async def test_a_rotation_knows_the_enrollment_of_a_tpm_by_its_node(
     await site.list(unseen, "n2")
     assert not await unseen.enroll()
     await until(lambda: TRUST_CHAIN.read(site.state, DOMAIN, "nodes/n1"))
-    demand = Demand(await until(lambda: read_domain_trust(site.state, DOMAIN)))
+    demand = PhaseRequirements(await until(lambda: read_domain_trust(site.state, DOMAIN)))
     monkeypatch.setitem(vars(demand), "outgoing_keys", {key_hash_of(node.own.authorities[0])})
     others = MagicMock(recovery=timedelta(days=1))
     search = StragglerSearch(site.zone.replica, others, others, others, others)

@@ -97,7 +97,7 @@ async def test_a_slow_reader_loses_its_turn(
         with pytest.raises(ServiceError, match="another replica is joining"):
             await drained(join(replicas, other))
     with monkeypatch.context() as patched:
-        patched.setattr(admitting, "PATIENCE_S", 0)
+        patched.setattr(admitting, "MAX_LAG_S", 0)
         replies = join(replicas, slow)
         await anext(replies)
     assert await drained(join(replicas, other))

@@ -10,7 +10,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.errors.exceptions import DataRestricted
 from controller.features.backup.api import BackupMethods
-from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.making import BackupBuilder, BackupSources
 from controller.fleet.rollouts.runs import DomainRun
 from controller.rpc.restricted_data import check_reader
 from controller.sync.content import blobs
@@ -150,7 +150,7 @@ async def test_a_backup_with_kept_data_is_only_for_callers_of_the_domain(
     zone = pair["zone"]
     await keep(pair, kind)
     sources = BackupSources(zone.replica, store_of(zone), PayloadStore(tmp_path / "none", 0), None)
-    methods = BackupMethods(zone.replica, partial(BackupMaker, sources))
+    methods = BackupMethods(zone.replica, partial(BackupBuilder, sources))
 
     async def is_given(issuer: str, *, without_payloads: bool = False) -> bool:
         request = backup_pb2.ExportBackupRequest(without_payloads=without_payloads)

@@ -6,8 +6,8 @@ import io
 from dataclasses import replace
 from pathlib import Path
 
-from controller.features.backup.drill import rehearse
-from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.drill import run_test_restore
+from controller.features.backup.making import BackupBuilder, BackupSources
 from souverix.formats.backup.reader import BackupReader
 from tests.unit.controller.features.backup.backup_sources import OWN, sources
 from tests.unit.controller.written_config import ROOT
@@ -20,7 +20,7 @@ async def test_a_trial_writes_no_private_key(sources: BackupSources, tmp_path: P
     text = ROOT.replace("global-control", "a-control").replace('"global"', '"a"')
     configuration.write_text(text)
     place.mkdir()
-    maker = BackupMaker(replace(sources, configuration=configuration))
+    maker = BackupBuilder(replace(sources, configuration=configuration))
     await maker.begin()
     file = io.BytesIO(b"".join([piece async for piece in maker.pieces()]))
     written: set[str] = set()
@@ -28,6 +28,6 @@ async def test_a_trial_writes_no_private_key(sources: BackupSources, tmp_path: P
     def look(_: int) -> None:
         written.update(path.name for path in place.rglob("*"))
 
-    await rehearse(BackupReader(file, OWN), place, look)
+    await run_test_restore(BackupReader(file, OWN), place, look)
     assert "log.sqlite" in written
     assert "trust.signing_key" not in written

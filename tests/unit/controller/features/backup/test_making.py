@@ -9,7 +9,7 @@ from pathlib import Path
 from controller.config.sections import (
     BackupSection,
 )
-from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.making import BackupBuilder, BackupSources
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.files import KEPT
 from souverix.trust.documents import sha256_digest
@@ -19,7 +19,7 @@ from tests.unit.controller.features.backup.backup_sources import OTHER, OWN, app
 __all__ = ["sources"]
 
 
-async def members(maker: BackupMaker, key: EncryptionKey | None) -> dict[str, bytes]:
+async def members(maker: BackupBuilder, key: EncryptionKey | None) -> dict[str, bytes]:
     await maker.begin()
     file = io.BytesIO(b"".join([piece async for piece in maker.pieces()]))
     return {each.name: each.content(1 << 20) for each in BackupReader(file, key).members()}
@@ -29,12 +29,12 @@ async def test_secrets_leave_the_host_only_for_the_key_in_the_configuration(
     sources: BackupSources,
 ) -> None:
     secret = "files/trust.signing_key"
-    assert secret in await members(BackupMaker(sources), OWN)
+    assert secret in await members(BackupBuilder(sources), OWN)
     public_key = OTHER.public_key().public_bytes_raw()
-    assert secret not in await members(BackupMaker(sources, public_key), OTHER)
+    assert secret not in await members(BackupBuilder(sources, public_key), OTHER)
     config = replace(sources.replica.config, backup=BackupSection())
     sources.replica.config = config
-    plain = BackupMaker(sources)
+    plain = BackupBuilder(sources)
     [left_out] = (await plain.begin()).omissions
     assert left_out.subject == "trust.signing_key"
     assert secret not in await members(plain, None)
@@ -53,13 +53,13 @@ async def test_what_is_damaged_on_disk_spoils_no_backup(
     name = sha256_digest(bad).removeprefix("sha256:")
     for path in (tmp_path / "values" / name[:2] / name, tmp_path / "payloads" / KEPT / name):
         path.write_bytes(b"rot")
-    found = await members(BackupMaker(sources), OWN)
+    found = await members(BackupBuilder(sources), OWN)
     assert [data for name, data in found.items() if name.startswith("blobs/")] == [good]
     assert [data for name, data in found.items() if name.startswith("payloads/")] == [good]
 
 
 async def test_the_log_ends_where_it_ended_when_the_backup_began(sources: BackupSources) -> None:
-    maker, log = BackupMaker(sources), sources.replica.log
+    maker, log = BackupBuilder(sources), sources.replica.log
     manifest = await maker.begin()
     head = await log.head()
     assert (manifest.commits, manifest.log_hash) == (3, head.hash)
@@ -74,5 +74,5 @@ async def test_a_foreign_file_among_the_payloads_spoils_no_backup(
 ) -> None:
     (tmp_path / "payloads" / KEPT).mkdir(parents=True, exist_ok=True)
     (tmp_path / "payloads" / KEPT / ".nfs0001").touch()
-    found = await members(BackupMaker(sources), OWN)
+    found = await members(BackupBuilder(sources), OWN)
     assert not [name for name in found if name.startswith("payloads/")]

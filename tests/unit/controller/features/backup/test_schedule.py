@@ -12,7 +12,7 @@ import pytest
 
 from controller.config.sections import BackupSection
 from controller.features.backup import schedule
-from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.making import BackupBuilder, BackupSources
 from controller.features.backup.schedule import BackupSchedule
 from controller.replica.blobs import BlobStore
 from controller.scheduling.tasks import cancel_and_wait
@@ -50,13 +50,13 @@ def backups(directory: Path) -> list[Path]:
 
 
 async def attempt(
-    at: Compacting, directory: Path, new_backup: Callable[[], BackupMaker] | None = None
+    at: Compacting, directory: Path, new_backup: Callable[[], BackupBuilder] | None = None
 ) -> str:
     """Runs a schedule that keeps one backup, until its first attempt has ended. Returns the problem, if any."""
     replica = at.replica
     replica.config = replace(replica.config, backup=BackupSection(str(directory), keep=1))
     stores = BlobStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)
-    new_backup = new_backup or (lambda: BackupMaker(BackupSources(replica, *stores, None)))
+    new_backup = new_backup or (lambda: BackupBuilder(BackupSources(replica, *stores, None)))
     scheduled = BackupSchedule(replica, new_backup)
     task = asyncio.create_task(scheduled.run())
 
@@ -99,7 +99,7 @@ async def test_to_keep_fewer_backups_makes_room_for_the_next_one(
 async def test_no_failure_of_a_backup_ends_the_controller(
     leader: Compacting, directory: Path
 ) -> None:
-    def fail() -> BackupMaker:
+    def fail() -> BackupBuilder:
         raise ValueError("unforeseen")
 
     assert "unforeseen" in await attempt(leader, directory, fail)
@@ -112,7 +112,9 @@ async def test_new_keys_are_backed_up_long_before_the_next_backup_is_due(
     settings = BackupSection(str(directory), encrypt_to=new_key()[1])
     replica.config = replace(replica.config, backup=settings)
     stores = BlobStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)
-    scheduled = BackupSchedule(replica, lambda: BackupMaker(BackupSources(replica, *stores, None)))
+    scheduled = BackupSchedule(
+        replica, lambda: BackupBuilder(BackupSources(replica, *stores, None))
+    )
     task = asyncio.create_task(scheduled.run())
     try:
         await until(lambda: scheduled.status and scheduled.status.newest_s, "the first backup")

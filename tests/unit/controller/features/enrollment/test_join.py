@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.features.enrollment.attempts import Attempts
+from controller.features.enrollment.attempts import AttemptLimiter
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
@@ -375,7 +375,7 @@ async def test_whatever_is_sent_a_clean_status_comes_back(
     zone: Enrolling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Requests near to good ones: nothing takes effect, and the good one does afterwards."""
-    monkeypatch.setattr(Attempts, "wait_s", lambda *_: 0.0)
+    monkeypatch.setattr(AttemptLimiter, "wait_s", lambda *_: 0.0)
     chance, token, key = random.Random(1), await zone.token(node="edge-7"), new_tls_key()
     old = expired(zone, "edge-8", days=1)
     for _ in range(MUTATIONS):

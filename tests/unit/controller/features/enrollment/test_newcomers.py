@@ -15,7 +15,7 @@ import pytest
 from controller.auth.client_identity import published_cas
 from controller.config.file import load_config
 from controller.features.enrollment.api import check_spec
-from controller.features.enrollment.issued_users import leave_for_audit
+from controller.features.enrollment.issued_users import queue_for_audit
 from controller.pki.signing import Ed25519Signer
 from controller.replica.children import child_controllers
 from controller.scheduling.steady_clock import utc_now
@@ -265,7 +265,7 @@ async def test_a_certificate_that_was_issued_on_the_host_is_audited(tmp_path: Pa
     data_dir = load_config(federation.config_path(DOMAIN)).controller.data_dir
     data_dir.mkdir(parents=True, exist_ok=True)
     own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, "ida")).read()
-    leave_for_audit(data_dir, own.leaf)
+    queue_for_audit(data_dir, own.leaf)
     async with enrolling(federation) as parent:
         await until(lambda: not list(data_dir.glob("issued-user-*")), "the file gone")
         [entry] = parent.audited("certificate.issued")

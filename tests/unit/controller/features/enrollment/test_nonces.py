@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.features.enrollment import attempts
-from controller.features.enrollment.attempts import LIFE_MS, Nonces
+from controller.features.enrollment.attempts import NONCE_LIFETIME_MS, NonceIssuer
 from controller.fleet.enrollment.errors import EnrollmentRejected
 
 T0_MS = 1_800_000_000_000
@@ -13,11 +13,11 @@ CHANCE = bytes(8)
 
 
 def test_a_nonce_counts_for_a_minute_and_once() -> None:
-    given = Nonces(b"k" * 32)
+    given = NonceIssuer(b"k" * 32)
     nonce = given.issue(CHANCE, T0_MS)
     given.check(nonce, T0_MS)
-    given.check(nonce, T0_MS + LIFE_MS - 1)
-    for now_ms in (T0_MS - 1, T0_MS + LIFE_MS):
+    given.check(nonce, T0_MS + NONCE_LIFETIME_MS - 1)
+    for now_ms in (T0_MS - 1, T0_MS + NONCE_LIFETIME_MS):
         with pytest.raises(EnrollmentRejected):
             given.check(nonce, now_ms)
     given.use(nonce, T0_MS)
@@ -26,24 +26,24 @@ def test_a_nonce_counts_for_a_minute_and_once() -> None:
 
 
 def test_what_was_not_given_here_does_not_count() -> None:
-    given = Nonces(b"k" * 32)
+    given = NonceIssuer(b"k" * 32)
     nonce = given.issue(CHANCE, T0_MS)
-    later = (T0_MS + LIFE_MS).to_bytes(8) + nonce[8:]
+    later = (T0_MS + NONCE_LIFETIME_MS).to_bytes(8) + nonce[8:]
     for wrong in (
         b"",
         bytes(32),
         nonce[:-1],
         nonce + b"\0",
         later,
-        Nonces(b"x" * 32).issue(CHANCE, T0_MS),
+        NonceIssuer(b"x" * 32).issue(CHANCE, T0_MS),
     ):
         with pytest.raises(EnrollmentRejected):
             given.check(wrong, T0_MS)
 
 
 def test_used_ones_are_forgotten_when_they_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attempts, "MAX_USED", 2)
-    given = Nonces(b"k" * 32)
+    monkeypatch.setattr(attempts, "MAX_USED_NONCES", 2)
+    given = NonceIssuer(b"k" * 32)
     used = [given.issue(bytes([n]) * 8, T0_MS) for n in range(4)]
 
     def remembered() -> list[bytes]:
@@ -58,5 +58,5 @@ def test_used_ones_are_forgotten_when_they_are_over(monkeypatch: pytest.MonkeyPa
     for nonce in used:
         given.use(nonce, T0_MS)
     assert remembered() == used[2:]
-    given.use(used[0], T0_MS + LIFE_MS)
+    given.use(used[0], T0_MS + NONCE_LIFETIME_MS)
     assert remembered() == used[:1]

@@ -136,7 +136,7 @@ async def test_a_theft_that_the_former_parent_declares_late_reaches_the_successo
     )
     await root.write(trust_key("zone-b"), successor)
     await unconfirmed["a"].write(
-        trust_key("zone"), phases.started(DomainTrust.of(zone), "r1", 2000, 1000)
+        trust_key("zone"), phases.start_ca_rotation(DomainTrust.of(zone), "r1", 2000, 1000)
     )
 
     def withdrawn() -> list[int | None]:

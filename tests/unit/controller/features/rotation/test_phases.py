@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.features.rotation import phases
-from controller.features.rotation.phases import Phase, Step
+from controller.features.rotation.phases import RotationPhase, RotationStep
 from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
@@ -21,7 +21,7 @@ from souverix.v1.rotation_pb2 import NewRoot
 from tests.certificates import authority_below
 
 NOW = datetime.now(UTC)
-ACTIONS = [*Step, "authority", "stolen authority", "root", "stolen root", "sign"]
+ACTIONS = [*RotationStep, "authority", "stolen authority", "root", "stolen root", "sign"]
 
 
 def a_root() -> Authority:
@@ -36,29 +36,31 @@ class RootDomain:
         first = to_der(authority_below(self.roots[0], "global", NOW).certificate)
         self.trust = DomainTrust.of(CertificateAuthority(domain="global", certificates=[first]))
 
-    def do(self, action: Step | str) -> None:
+    def do(self, action: RotationStep | str) -> None:
         trust, stolen_ms = self.trust, 1 if str(action).startswith("stolen") else None
         present = trust.roots or (self.roots[0].certificate,)
         signer = next(each for each in self.roots[::-1] if each.certificate in present)
-        if isinstance(action, Step):
-            fact = phases.advanced(trust, action, 2)
+        if isinstance(action, RotationStep):
+            fact = phases.apply_step(trust, action, 2)
         elif action == "sign":
-            fact = phases.signed(trust, authority_below(signer, "global", NOW).certificate)
+            fact = phases.add_signed_ca(trust, authority_below(signer, "global", NOW).certificate)
         elif action.endswith("authority"):
-            fact = phases.started(trust, "id", 2, stolen_ms)
+            fact = phases.start_ca_rotation(trust, "id", 2, stolen_ms)
         else:
             root, like = a_root(), trust.certificates[0]
             new = NewRoot(
                 succession=sign_succession(signer, root.certificate),
                 ca_certificate=to_der(root.issue_successor(like.public_key(), like, NOW)),
             )
-            fact = phases.started_for_root(trust, "id", 2, stolen_ms, present, new)
+            fact = phases.start_root_rotation(trust, "id", 2, stolen_ms, present, new)
             self.roots.append(root)
         self.trust = DomainTrust.of(fact)
 
 
 @given(st.lists(st.sampled_from(ACTIONS), max_size=14))
-def test_no_order_of_steps_leaves_a_domain_without_an_authority(actions: list[Step | str]) -> None:
+def test_no_order_of_steps_leaves_a_domain_without_an_authority(
+    actions: list[RotationStep | str],
+) -> None:
     domain, has_lost_a_root = RootDomain(), False
     for action in actions:
         before = domain.trust
@@ -82,18 +84,18 @@ def test_no_order_of_steps_leaves_a_domain_without_an_authority(actions: list[St
 def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession() -> None:
     domain = RootDomain()
     before = domain.trust.certificates
-    for action in ("root", Step.SWITCH, Step.ROLL_BACK, Step.FINISH):
+    for action in ("root", RotationStep.SWITCH, RotationStep.ROLL_BACK, RotationStep.FINISH):
         domain.do(action)
     old, new = (each.certificate for each in domain.roots)
     trust = domain.trust
-    assert Phase(trust.rotation.phase) is Phase.ROLLED_BACK
+    assert RotationPhase(trust.rotation.phase) is RotationPhase.ROLLED_BACK
     assert (trust.certificates, trust.roots, list(trust.fact.successions)) == (before, (old,), [])
     assert list(trust.withdrawn) == [key_hash_of(new)]
 
 
 def test_a_stolen_root_signs_no_succession() -> None:
     domain = RootDomain()
-    for action in ("root", Step.SWITCH, Step.FINISH, "stolen root"):
+    for action in ("root", RotationStep.SWITCH, RotationStep.FINISH, "stolen root"):
         domain.do(action)
     assert not domain.trust.fact.successions
     assert domain.trust.is_withdrawn(domain.roots[1].certificate)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.features.rotation.reconciler import SPARE
+from controller.features.rotation.reconciler import SPARE_KEY_PREFIX
 from controller.fleet.trust import read_domain_trust
 from controller.install.join import verify_grant
 from controller.install.replica import check_origin
@@ -93,7 +93,7 @@ async def test_a_parent_and_its_child_rotate_at_once_and_the_old_authority_count
     for host in tree.hosts.values():
         assert not list(find_ca_mismatches(host.config, host.replica.state))
     entries = tree.hosts[REGION].replica.keys.store.shared.entries
-    assert len([name for name in entries if name.startswith(SPARE)]) == 1
+    assert len([name for name in entries if name.startswith(SPARE_KEY_PREFIX)]) == 1
 
 
 async def test_a_restart_in_each_phase_loses_nothing(tree: Tree) -> None:

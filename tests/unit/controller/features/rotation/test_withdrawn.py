@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from controller.auth.key_proofs import create_proofs
-from controller.features.rotation.status import report_key, request_of, status_of
+from controller.features.rotation.status import build_rotation_status, read_pending_csr, report_key
 from controller.fleet.trust import read_domain_trust
 from controller.pki.signing import Ed25519Signer
 from federation.writes.proposal import Proposal
@@ -104,7 +104,7 @@ async def test_a_report_counts_only_for_its_own_domain_and_from_its_own_controll
 
     def by_another(proposal: Proposal) -> bytes:
         proposal.write(*report_key(ZONE), report, principal="user:mallory")
-        return request_of(proposal, trust)
+        return read_pending_csr(proposal, trust)
 
     assert not (await region.journal().submit(by_another)).value
 
@@ -113,7 +113,7 @@ async def test_a_report_counts_only_for_its_own_domain_and_from_its_own_controll
 
     def by_a_taken_one(proposal: Proposal) -> None:
         proposal.write(*report_key(ZONE), report, principal="user:mallory")
-        status = status_of(proposal, trust, lambda _: True)
+        status = build_rotation_status(proposal, trust, lambda _: True)
         named = {(each.domain, each.principal) for each in status.stragglers.listed}
         assert named == {(ZONE, f"ca:{ZONE}"), (ZONE, f"controller:{CHILD}")}
         assert not status.request
