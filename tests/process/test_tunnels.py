@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.tunnels.api import MAX_TUNNELS_EACH_TO_NODE
+from controller.features.tunnels.api import MAX_TUNNELS_PER_CALLER_AND_NODE
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import ClientError
 from souverix.payloads.limited_link import read_usage
@@ -275,13 +275,15 @@ def test_silent_tunnels_end_with_their_role_and_with_the_certificate(site: Site)
 def test_one_caller_cannot_take_all_tunnels_of_a_node(site: Site) -> None:
     allow(site.federation, "dave")
     with ExitStack() as tunnels:
-        for _ in range(MAX_TUNNELS_EACH_TO_NODE):
+        for _ in range(MAX_TUNNELS_PER_CALLER_AND_NODE):
             next(tunnels.enter_context(site.following("n1", "dave")))
         assert "close one" in site.ctl("logs n1 app", ExitCode.UNAVAILABLE, "dave", at=REGION).err
         site.ctl("logs n1 app")
     wait_until(
         lambda: (
-            len(site.ends(ZONE, "dave")) == len(site.ends(ROOT, "dave")) == MAX_TUNNELS_EACH_TO_NODE
+            len(site.ends(ZONE, "dave"))
+            == len(site.ends(ROOT, "dave"))
+            == MAX_TUNNELS_PER_CALLER_AND_NODE
         ),
         "the ends",
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from controller.features.peers.unapplied_batches import unapplied_batches
+from controller.features.peers.unapplied_batches import find_unapplied_batches
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Origin, StreamId
 from federation.events.merge import (
@@ -89,6 +89,6 @@ def facts(state: FederationState) -> Iterator[tuple[object, tuple[str, object]]]
     """Returns all facts of a state, in effect or not: what identifies them, their text and their events."""
     for key, siblings in state.table.items():
         yield key, (values(state, key, siblings), siblings)
-    for run in unapplied_batches(state):
+    for run in find_unapplied_batches(state):
         name = events(stream_from_message(run.stream), run.first_sequence, run.last_sequence)
         yield run.name, (f"{name}: no effect, {run.reason}", None)

@@ -10,7 +10,7 @@ from typing import Final
 from controller.auth.caller import Caller
 from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
-from controller.features.peers.site import site_of
+from controller.features.peers.site import describe_site
 from controller.fleet.facts import optional_timestamp, set_duration, timestamp
 from controller.replica.replica import Replica
 from controller.replica.retention import effective_retention
@@ -78,7 +78,7 @@ class ControllerService(ServicePart):
         self, request: controller_pb2.GetSiteRequest, caller: Caller
     ) -> controller_pb2.GetSiteResponse:
         """Returns this controller's position in the domain tree."""
-        return site_of(self._replica, self._replica.authorizer.sees(caller))
+        return describe_site(self._replica, self._replica.authorizer.sees(caller))
 
     async def get_status(
         self, request: controller_pb2.GetStatusRequest, caller: Caller

@@ -1,4 +1,4 @@
-"""Exports and imports bundles, with progress and audit. `controller/sync/bundle` reads and writes the files."""
+"""The bundle export and import RPCs, with progress reports and auditing. `controller/sync/bundle` handles the files."""
 
 from __future__ import annotations
 
@@ -58,24 +58,23 @@ _log = logging.getLogger(__name__)
 
 DEFAULT_VALIDITY_S = 30 * 86_400.0
 
-#: Longest validity of a bundle, in seconds. A site that is visited once a year still accepts the file made
-#: a year before.
+#: Maximum validity of a bundle, in seconds. Long enough for a site that is serviced only once a year.
 MAX_VALIDITY_S = 366 * 86_400.0
 
-#: Maximum size of a volume, in bytes. The volume stays on the controller's disk while it is checked.
+#: Maximum size of a bundle volume, in bytes. A volume is stored on the controller's disk while it is verified.
 MAX_VOLUME_BYTES = 16 * 1024 * 1024 * 1024
 
-#: Maximum file data in one message, in bytes, in both directions. A quarter of the maximum message size.
-DATA_BYTES = 1024 * 1024
+#: Maximum bytes of file data per message, in either direction. This is a quarter of the message size limit.
+CHUNK_BYTES = 1024 * 1024
 
 #: Interval between progress reports, in seconds.
-PROGRESS_S = 0.25
+PROGRESS_INTERVAL_S = 0.25
 
 X25519_BYTES = 32
 
 
 class BundleMethods(ServicePart):
-    """The methods of one replica. `private` decrypts bundles made for this controller; None if there is no key."""
+    """Implements ExportBundle and ImportBundle. `private` decrypts incoming bundles, and is None if not configured."""
 
     def __init__(
         self,
@@ -84,27 +83,27 @@ class BundleMethods(ServicePart):
         blobs: BlobStore,
         payloads: Payloads,
         directory: Path,
-        private: X25519PrivateKey | None,
+        private_key: X25519PrivateKey | None,
     ) -> None:
         super().__init__(replica)
         self._links = links
         self._blobs = blobs
         self._payloads = payloads
         self._directory = directory
-        self._private = private
-        #: What is known of the bundles exchanged with each peer.
+        self._private = private_key
+        #: The record of bundles exchanged with each peer.
         self.ledger = BundleLedger(directory)
-        #: One export and one import at a time: each can use a whole CPU core and fill the disk.
+        #: Allow only one export and one import at a time, because each can use a whole CPU core and fill the disk.
         self._exporting = asyncio.Lock()
         self._importing = asyncio.Lock()
 
     async def export_bundle(
         self, request: controller_pb2.ExportBundleRequest, caller: Caller
     ) -> AsyncIterator[controller_pb2.ExportBundleResponse]:
-        """Makes a bundle and sends its volumes."""
+        """Creates a bundle and streams its volumes to the caller."""
         self._replica.require_leader()
         options = await self._export_options(request)
-        async with _exclusively(self._exporting, "export"):
+        async with _exclusive_operation(self._exporting, "export"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             await asyncio.to_thread(_check_disk_space, self._directory, options.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
@@ -114,7 +113,7 @@ class BundleMethods(ServicePart):
             )
             async with export as exporter:
 
-                def exporting_now() -> controller_pb2.ExportBundleResponse:
+                def build_progress() -> controller_pb2.ExportBundleResponse:
                     return controller_pb2.ExportBundleResponse(
                         progress=controller_pb2.ExportProgress(
                             events=exporter.events,
@@ -124,34 +123,34 @@ class BundleMethods(ServicePart):
                         )
                     )
 
-                running = asyncio.create_task(exporter.run())
+                task = asyncio.create_task(exporter.run())
                 try:
-                    while not (await asyncio.wait({running}, timeout=PROGRESS_S))[0]:
-                        yield exporting_now()
-                    volumes = running.result()
+                    while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL_S))[0]:
+                        yield build_progress()
+                    volumes = task.result()
                 finally:
-                    await cancel_and_wait(running)
-                yield exporting_now()
+                    await cancel_and_wait(task)
+                yield build_progress()
                 manifest = exporter.manifest
                 # Audit before sending: a client that has received everything may disconnect.
                 await self._audit(
                     caller,
                     "ExportBundle",
                     f"bundles/{manifest.set_id}",
-                    f"{exporter.events} events and {len(options.payloads.included)} payloads for {manifest.audience}, "
-                    f"{len(volumes)} volumes",
+                    f"exported {exporter.events} events and {len(options.payloads.included)} payloads "
+                    f"for {manifest.audience} in {len(volumes)} volumes",
                 )
                 for number, path in enumerate(volumes, 1):
                     size = (await asyncio.to_thread(path.stat)).st_size
-                    begin = controller_pb2.VolumeStart(
+                    volume_start = controller_pb2.VolumeStart(
                         volume=number,
                         volumes=len(volumes),
                         size=size,
-                        suggested_name=_name(manifest, number, len(volumes)),
+                        suggested_name=_format_file_name(manifest, number, len(volumes)),
                     )
-                    yield controller_pb2.ExportBundleResponse(volume=begin)
+                    yield controller_pb2.ExportBundleResponse(volume=volume_start)
                     with await open_in_thread(path, "rb") as file:
-                        while data := await asyncio.to_thread(file.read, DATA_BYTES):
+                        while data := await asyncio.to_thread(file.read, CHUNK_BYTES):
                             yield controller_pb2.ExportBundleResponse(data=data)
                 if not request.for_auditors:
                     await asyncio.to_thread(
@@ -172,9 +171,9 @@ class BundleMethods(ServicePart):
     async def import_bundle(
         self, request_iterator: AsyncIterator[controller_pb2.ImportBundleRequest], caller: Caller
     ) -> AsyncIterator[controller_pb2.ImportBundleResponse]:
-        """Imports one volume. Raises `ServiceError` if it is too large."""
+        """Imports one bundle volume and streams the progress. Raises `ServiceError` if the volume is too large."""
         self._replica.require_leader()
-        async with _exclusively(self._importing, "import"):
+        async with _exclusive_operation(self._importing, "import"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
                 size, check_only = 0, False
@@ -188,7 +187,8 @@ class BundleMethods(ServicePart):
                         raise ServiceError(
                             grpc.StatusCode.INVALID_ARGUMENT,
                             "BUNDLE_TOO_LARGE",
-                            f"the volume has more than {MAX_VOLUME_BYTES} bytes: export smaller volumes",
+                            f"bundle volume exceeds the limit of {MAX_VOLUME_BYTES} bytes; export it "
+                            "again with a smaller volume size",
                         )
                     await asyncio.to_thread(file.write, request.data)
                 await asyncio.to_thread(file.flush)
@@ -200,9 +200,9 @@ class BundleMethods(ServicePart):
                     self._private,
                     wall_clock_ms(),
                 )
-                running = asyncio.create_task(importer.run(Path(file.name), check_only=check_only))
+                task = asyncio.create_task(importer.run(Path(file.name), check_only=check_only))
                 try:
-                    while not (await asyncio.wait({running}, timeout=PROGRESS_S))[0]:
+                    while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL_S))[0]:
                         progress = controller_pb2.ImportProgress(
                             phase=importer.phase,
                             done=importer.done,
@@ -210,54 +210,64 @@ class BundleMethods(ServicePart):
                         )
                         yield controller_pb2.ImportBundleResponse(progress=progress)
                     with contextlib.nullcontext() if check_only else partial_write("the import"):
-                        imported = running.result()
+                        result = task.result()
                 except InvalidBundle as error:
                     if error.reason is BundleErrorReason.KEY_UNKNOWN:
                         await self._check_grant(Path(file.name), error, check_only=check_only)
                     raise
                 finally:
-                    await cancel_and_wait(running)
+                    await cancel_and_wait(task)
                     if importer.imported is not None and not check_only:
                         with partial_write("the import"):
                             await run_uninterrupted(self._audit_import(caller, importer.imported))
             if not check_only:
-                await self._take_feeds(imported.exporter, importer.feed_packs)
-            yield controller_pb2.ImportBundleResponse(result=imported)
+                await self._take_feeds(result.exporter, importer.feed_packs)
+            yield controller_pb2.ImportBundleResponse(result=result)
 
-    async def _check_grant(self, path: Path, unknown: InvalidBundle, *, check_only: bool) -> None:
-        """Raises a more helpful error than `unknown` if the bundle has a grant, and keeps the grant if it is valid."""
+    async def _check_grant(
+        self, path: Path, unknown_key_error: InvalidBundle, *, check_only: bool
+    ) -> None:
+        """Checks a bundle from an unknown signer for a key grant that this controller lost in a restore.
+
+        If the bundle contains a grant, raises a `BundleRefused` or `ServiceError` that is more specific than `unknown_key_error`.
+        A valid grant is stored unless `check_only` is set.
+        """
         with await open_in_thread(path, "rb") as file:
-            signed = await asyncio.to_thread(read_unverified_grant, file, self._private)
-        if not signed.runs:
+            signed_grant = await asyncio.to_thread(read_unverified_grant, file, self._private)
+        if not signed_grant.runs:
             return
         try:
-            grant = self._links.grants.verify(signed)
+            grant = self._links.grants.verify(signed_grant)
         except GrantRejected as error:
-            raise InvalidBundle(unknown.reason, f"{unknown}; {error}") from error
+            raise InvalidBundle(
+                unknown_key_error.reason, f"{unknown_key_error}; {error}"
+            ) from error
         if not check_only:
             await self._links.grants.add(grant)
         first_step = "import the bundle to record the grant, " if check_only else ""
         raise ServiceError(
             grpc.StatusCode.FAILED_PRECONDITION,
             "BUNDLE_EXPORTER_NOT_ADMITTED",
-            f"{grant.controller} has a valid grant that this controller lost in a restore. Nothing was imported. "
-            f"Unless it was retired or revoked since, {first_step}run `{admit_command(grant.controller)}`, and "
-            "import a bundle that it exported with --full",
+            f"{grant.controller} has a valid grant that this controller lost in a restore. Nothing "
+            f"was imported. Unless that controller has since been retired or revoked, {first_step}run "
+            f"`{admit_command(grant.controller)}`, and import a bundle that it exported with --full",
         )
 
     async def _take_feeds(self, exporter: str, packs: Iterable[str]) -> None:
-        """Hands on what a bundle has brought of feeds, or has asked for. Raises `PayloadError`, `OSError`."""
+        """Merges a bundle's advisory packs and records the exporter's feed requests. Raises `PayloadError` or
+        `OSError`.
+        """
         if (feeds := self._links.feeds.bundled) is None:
             return
         for digest in packs:
             await feeds.merge(digest)
-        if (wanted := self.ledger.wanted_feeds().get(exporter)) is not None:
-            feeds.heard(exporter, wanted)
+        if (feed_requests := self.ledger.wanted_feeds().get(exporter)) is not None:
+            feeds.heard(exporter, feed_requests)
 
     async def _choose_packs(
         self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer, sboms: SbomSelection
     ) -> list[str]:
-        """Returns the digests of the packs of advisories for a peer. Raises `PayloadError`, `OSError`."""
+        """Returns the digests of the advisory packs to send to a peer. Raises `PayloadError` or `OSError`."""
         feeds = self._links.feeds.bundled
         if feeds is None or peer.is_parent or ALL in request.without_payloads:
             return []
@@ -267,7 +277,7 @@ class BundleMethods(ServicePart):
         return [digest for digest in packs if digest not in request.without_payloads]
 
     async def _export_options(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:
-        """Returns the export that a request describes. Raises `InvalidWrite`, `NotFound`, `OSError`."""
+        """Validates an export request and selects its content. Raises `InvalidWrite`, `NotFound` or `OSError`."""
         if request.for_auditors and (
             request.audience
             or request.volume_bytes
@@ -276,42 +286,45 @@ class BundleMethods(ServicePart):
             or request.without_payloads
         ):
             raise InvalidWrite(
-                "an export for auditors is one file that everybody can verify: leave audience, volume_bytes, "
-                "recipient_public_key, payloads and without_payloads out",
+                "for_auditors cannot be combined with audience, volume_bytes, recipient_public_key, "
+                "payloads or without_payloads: an export for auditors is a single file that anyone "
+                "can verify",
                 field="for_auditors",
             )
         validity_s = DEFAULT_VALIDITY_S
         if request.HasField("validity"):
             validity_s = request.validity.ToTimedelta().total_seconds()
         if not 0 < validity_s <= MAX_VALIDITY_S:
-            raise InvalidWrite("validity is out of range: more than nothing, at most 366 days")
+            raise InvalidWrite("validity must be positive and at most 366 days")
         if request.volume_bytes and request.volume_bytes < MIN_VOLUME_BYTES:
             raise InvalidWrite(
-                f"volume_bytes {request.volume_bytes} is too small; at least {MIN_VOLUME_BYTES} are needed"
+                f"volume_bytes must be at least {MIN_VOLUME_BYTES}, got {request.volume_bytes}"
             )
         recipient = request.recipient_public_key or None
         if recipient is not None and len(recipient) != X25519_BYTES:
             raise InvalidWrite(
-                f"recipient_public_key has {len(recipient)} bytes; an X25519 key has {X25519_BYTES}"
+                f"recipient_public_key must be a {X25519_BYTES}-byte X25519 key, got {len(recipient)} bytes"
             )
         config = self._replica.config
         audience = resolve_peer_id(config, self._state, request.audience)
         peer = (
             AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
         )
-        held = {} if request.full or request.for_auditors else self._peer_positions(peer.controller)
+        peer_positions = (
+            {} if request.full or request.for_auditors else self._peer_positions(peer.controller)
+        )
         payloads, sboms = await self._choose_payloads(request, peer), SbomSelection()
         if isinstance(peer.scope, LinkScope):
-            known = self.ledger.peer(peer.controller) or bundle_pb2.LedgerPeer()
+            ledger_entry = self.ledger.peer(peer.controller) or bundle_pb2.LedgerPeer()
             digests = {payload.digest for payload in payloads.included}
             sboms = await select_sboms(
-                self._links.sboms, peer.scope, held, digests, known.wanted_sboms
+                self._links.sboms, peer.scope, peer_positions, digests, ledger_entry.wanted_sboms
             )
             payloads.feed_packs = await self._choose_packs(request, peer, sboms)
             payloads.included += [
-                await self._payloads.stat(each)
-                for each in payloads.feed_packs
-                if each not in digests
+                await self._payloads.stat(digest)
+                for digest in payloads.feed_packs
+                if digest not in digests
             ]
         feeds = self._links.feeds.bundled
         now_ms = wall_clock_ms()
@@ -321,7 +334,7 @@ class BundleMethods(ServicePart):
             now_ms + int(validity_s * 1000),
             None if request.for_auditors else request.volume_bytes or MAX_VOLUME_BYTES,
             recipient,
-            held,
+            peer_positions,
             payloads,
             sboms,
             await feeds.wanted() if feeds is not None and peer.is_parent else None,
@@ -331,50 +344,67 @@ class BundleMethods(ServicePart):
     async def _choose_payloads(
         self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer
     ) -> PayloadSelection:
-        """Returns the payloads of an export. Raises `InvalidWrite`, `NotFound`, `OSError`."""
+        """Selects the payloads to export. Raises `InvalidWrite`, `DataRestricted`, `NotFound` or `OSError`."""
         for digest in request.payloads:
             check_digest(digest, "payloads")
         for digest in set(request.without_payloads) - {ALL}:
             check_digest(digest, "without_payloads")
-        restricting = restricting_domain(self._state, PAYLOADS, self._own_domain, peer.domain)
-        if restricting and request.payloads:
+        restricted_by = restricting_domain(self._state, PAYLOADS, self._own_domain, peer.domain)
+        if restricted_by and request.payloads:
             raise DataRestricted(
-                f"payloads are kept in {restricting} by its data policy: a bundle for {peer.controller} contains none",
-                domain=restricting,
+                f"cannot export payloads to {peer.controller}: they are restricted to {restricted_by} "
+                "by its data policy",
+                domain=restricted_by,
             )
-        # The digest of a release with platforms stands for their payloads.
-        asked_for = find_content_by_digest(self._state, request.payloads)
-        named = {d for d in request.payloads if not any(c.is_among([d]) for c in asked_for)}
-        left_out = set(request.without_payloads)
+        # The digest of a multi-platform release expands to the payloads of its platforms.
+        requested_content = find_content_by_digest(self._state, request.payloads)
+        explicit_digests = {
+            d for d in request.payloads if not any(c.is_among([d]) for c in requested_content)
+        }
+        excluded_digests = set(request.without_payloads)
         if request.for_auditors or peer.is_parent:
-            choice = await select_payloads(
-                self._payloads, (), named | collect_payload_digests(asked_for), left_out
+            selection = await select_payloads(
+                self._payloads,
+                (),
+                explicit_digests | collect_payload_digests(requested_content),
+                excluded_digests,
             )
-            choice.images = select_images(asked_for, choice)
-            return choice
-        desired = await find_required_content(self._state, peer.domain)
-        contents = [each for each in desired if ALL not in left_out and not each.is_among(left_out)]
-        held = set() if request.full else self.ledger.stored_payloads(peer.controller)
-        needed = (
-            (collect_payload_digests(contents) - held) | collect_payload_digests(asked_for)
-        ) - left_out
-        # An artifact of the recipient may name any digest.
-        rights = PayloadAuthorizer(self._replica, self._blobs.owners.uploaded)
-        readers = set(self._state.authority.subtree_of(peer.domain))
-        allowed = {digest for digest in needed if await rights.allows(readers, digest)}
-        choice = await select_payloads(self._payloads, allowed, named, left_out)
-        choice.lacking.extend(
-            payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
-            for digest in sorted(needed - allowed - named)
+            selection.images = select_images(requested_content, selection)
+            return selection
+        required_content = await find_required_content(self._state, peer.domain)
+        contents = [
+            content
+            for content in required_content
+            if ALL not in excluded_digests and not content.is_among(excluded_digests)
+        ]
+        peer_digests = set() if request.full else self.ledger.stored_payloads(peer.controller)
+        needed_digests = (
+            (collect_payload_digests(contents) - peer_digests)
+            | collect_payload_digests(requested_content)
+        ) - excluded_digests
+        # Check access, because the recipient can register an artifact that refers to any digest.
+        authorizer = PayloadAuthorizer(self._replica, self._blobs.owners.uploaded)
+        peer_domains = set(self._state.authority.subtree_of(peer.domain))
+        allowed_digests = {
+            digest for digest in needed_digests if await authorizer.allows(peer_domains, digest)
+        }
+        selection = await select_payloads(
+            self._payloads, allowed_digests, explicit_digests, excluded_digests
         )
-        choice.images = select_images([*contents, *asked_for], choice)
-        for digest in sorted(collect_payload_digests([*desired, *asked_for]) | named):
-            owners = await rights.owners_within(peer.domain, digest)
-            choice.owners.extend(ContentClaim(domain, digest) for domain in owners)
-        return choice
+        selection.lacking.extend(
+            payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
+            for digest in sorted(needed_digests - allowed_digests - explicit_digests)
+        )
+        selection.images = select_images([*contents, *requested_content], selection)
+        for digest in sorted(
+            collect_payload_digests([*required_content, *requested_content]) | explicit_digests
+        ):
+            owners = await authorizer.owners_within(peer.domain, digest)
+            selection.owners.extend(ContentClaim(domain, digest) for domain in owners)
+        return selection
 
     def _peer_positions(self, controller: str) -> dict[StreamId, int]:
-        """Returns the last event of each stream that a peer is known to hold, from its bundles and its sessions."""
+        """Returns the last sequence number of each stream that a peer has acknowledged, by bundle or sync session."""
         peer_positions = self.ledger.held(controller, self._replica.state)
         incarnation = self.ledger.incarnation_of(controller)
         for stream, sequence in self._links.acknowledged_by(controller, incarnation).items():
@@ -382,7 +412,7 @@ class BundleMethods(ServicePart):
         return peer_positions
 
     async def _audit_import(self, caller: Caller, result: controller_pb2.ImportResult) -> None:
-        """Audits the import of a valid volume, also if it was interrupted."""
+        """Audits the import of a valid volume, even if the import was interrupted."""
         outcome = enum_name(controller_pb2.ImportOutcome.DESCRIPTOR, result.outcome)
         interrupted = result.outcome == controller_pb2.IMPORT_OUTCOME_INTERRUPTED
         try:
@@ -390,16 +420,17 @@ class BundleMethods(ServicePart):
                 caller,
                 "ImportBundle",
                 f"bundles/{result.set_id}",
-                f"volume {result.volume} of {result.volumes} of {result.exporter}: {outcome}, "
-                f"{result.events_applied} events applied, {result.events_repeated} were here, "
+                f"volume {result.volume} of {result.volumes} from {result.exporter}: {outcome}, "
+                f"{result.events_applied} events applied, {result.events_repeated} already known, "
                 f"{len(result.payloads)} payloads",
                 reason=outcome if interrupted else "",
             )
         except (JournalError, LogError, SigningKeyNotActive) as error:
-            # A rebuilt controller cannot sign until the volume that grants its key.
+            # A rebuilt controller cannot sign until it has imported the volume that grants its key.
             if not (interrupted or isinstance(error, SigningKeyNotActive)):
                 raise
-            # The client is told why the import was interrupted. Most likely the log accepts no writes now.
+            # Only log the failure, so that the client sees the import's own outcome. The event log is probably not
+            # writable.
             _log.error(
                 "failed to audit a bundle import",
                 extra={
@@ -420,17 +451,19 @@ class BundleMethods(ServicePart):
             message=message,
         )
         journal = self._replica.journal()
-        await journal.submit(lambda p: write_audit(p, record, domain=self._own_domain))
+        await journal.submit(
+            lambda proposal: write_audit(proposal, record, domain=self._own_domain)
+        )
 
 
 @contextlib.asynccontextmanager
-async def _exclusively(lock: asyncio.Lock, work: str) -> AsyncGenerator[None, None]:
-    """Runs the block while holding the lock. Raises `ServiceError` if the lock is taken or the disk fails."""
+async def _exclusive_operation(lock: asyncio.Lock, operation: str) -> AsyncGenerator[None, None]:
+    """Runs the block while holding `lock`. Raises `ServiceError` if the lock is already held or disk I/O fails."""
     if lock.locked():
         raise ServiceError(
             grpc.StatusCode.RESOURCE_EXHAUSTED,
             "BUNDLE_BUSY",
-            f"another {work} runs on this controller; try again when it is over",
+            f"another bundle {operation} is in progress on this controller; retry when it has finished",
             retry_after_ms=5_000,
         )
     async with lock:
@@ -440,26 +473,30 @@ async def _exclusively(lock: asyncio.Lock, work: str) -> AsyncGenerator[None, No
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "BUNDLE_STORAGE_FAILED",
-                f"the {work} failed on this controller's disk ({error.strerror or error}); it needs room for the "
-                "whole bundle below data_dir",
+                f"bundle {operation} failed with a disk error on the controller "
+                f"({error.strerror or error}); check that data_dir has enough free space for the "
+                "whole bundle",
             ) from error
 
 
 def _check_disk_space(directory: Path, size_bytes: int) -> None:
-    """Checks that a disk has room for a bundle of this size, twice: exports copy the content once, and imports take it
-    out of the file. Raises `ServiceError`, `OSError`.
+    """Checks that `directory` has free space for twice the bundle size. Raises `ServiceError` or `OSError`.
+
+    Twice the size is needed because an export copies the content once, and an import extracts it from the uploaded
+    file.
     """
     free_bytes = shutil.disk_usage(directory).free
     if 2 * size_bytes > free_bytes:
         raise ServiceError(
             grpc.StatusCode.RESOURCE_EXHAUSTED,
             "BUNDLE_NO_SPACE",
-            f"a bundle of {size_bytes} bytes needs twice as much space in {directory}, where {free_bytes} bytes are "
-            "free: make room, or leave payloads out of the bundle",
+            f"not enough disk space in {directory}: a bundle of {size_bytes} bytes needs twice its "
+            f"size, but only {free_bytes} bytes are free; free up space, or exclude payloads from the "
+            "bundle",
         )
 
 
-def _name(manifest: bundle_pb2.Manifest, volume: int, volumes: int) -> str:
+def _format_file_name(manifest: bundle_pb2.Manifest, volume: int, volumes: int) -> str:
     """Returns a file name that shows the exporter, the recipient and the volume number."""
     part = f".{volume}-of-{volumes}" if volumes > 1 else ""
     audience = "audit" if manifest.audience == AUDITORS else f"to-{manifest.audience}"

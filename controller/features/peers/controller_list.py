@@ -1,7 +1,7 @@
-"""Lists the federation's controllers, as this controller knows them.
+"""Lists the controllers in the federation that are known to this controller.
 
-Levels and masters-of-record come from the replicated authority records. A peer states its log backend, leader and lease
-when it opens a sync session. Only leaders have sessions, so these values hold until the session ends.
+Levels and masters-of-record come from the replicated authority records. A peer reports its log backend, leader and
+lease when it opens a sync session. Only leaders have sessions, so these values stay valid until the session ends.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from souverix.v1 import controller_pb2
 
 
 class ControllerList(ServicePart):
-    """Serves `ListControllers`. `measure_lags` returns the current lags by controller ID."""
+    """Implements ListControllers. `measure_lags` returns the current sync lags by controller ID."""
 
     def __init__(
         self,
@@ -56,32 +56,32 @@ class ControllerList(ServicePart):
         return reply
 
     def _visible_controllers(self, caller: Caller) -> dict[str, controller_pb2.Controller]:
-        """Returns the controllers with their authority, under keys that sort parents before children."""
-        state, sees = self._state, self._replica.authorizer.sees(caller)
+        """Returns the controllers visible to the caller, keyed so that parents sort before their children."""
+        state, is_visible = self._state, self._replica.authorizer.sees(caller)
         records = {
             domain: record
             for domain, record in state.authority.records.items()
-            if sees(domain) and is_known_domain(state, domain)
+            if is_visible(domain) and is_known_domain(state, domain)
         }
-        decided_domains = defaultdict(list)
+        domains_by_controller = defaultdict(list)
         for domain in sorted(records, key=lambda domain: tree_sort_key(state, domain)):
-            decided_domains[records[domain].master_of_record].append(domain)
+            domains_by_controller[records[domain].master_of_record].append(domain)
         controllers = [
             controller_pb2.Controller(
                 id=record.controller,
                 domain=domain,
                 level=record.level,
-                master_of_record_domains=decided_domains[record.controller],
+                master_of_record_domains=domains_by_controller[record.controller],
             )
             for domain, record in records.items()
             if record.controller and state.authority.domain_served_by(record.controller) == domain
         ]
         # A controller receives its own authority record with its first sync.
-        if state.authority.record_of(self._own_domain) is None and sees(self._own_domain):
+        if state.authority.record_of(self._own_domain) is None and is_visible(self._own_domain):
             controllers.append(
                 controller_pb2.Controller(id=state.controller, domain=self._own_domain)
             )
-        return {tree_sort_key(state, each.domain): each for each in controllers}
+        return {tree_sort_key(state, controller.domain): controller for controller in controllers}
 
     def _fill_leaders(self, reply: controller_pb2.ListControllersResponse) -> None:
         """Sets the log backend, leader and lease of this controller and its connected peers."""

@@ -1,4 +1,4 @@
-"""Replaces this controller's signing key, on request or when an operator's file offers one, and audits it."""
+"""Rotates this controller's signing key on request, or when an operator provides a new key file."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from federation.writes.proposal import Proposal
 
 
 class KeyRotation(Reconciler[str]):
-    """The key rotation of one replica. Its only key is this controller's id."""
+    """Performs and audits signing key rotations. The only queue key is this controller's ID."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        #: A second rotation must not replace the next key while the first one puts it in force.
+        #: Prevents a second rotation from overwriting the next key while the first is activating it.
         self._rotating = asyncio.Lock()
 
     def begin(self) -> None:
-        """Adds this controller."""
+        """Queues the periodic check for a new key file."""
         self.queue.add(self.me)
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -34,19 +34,20 @@ class KeyRotation(Reconciler[str]):
         await replica.keys.settle(replica.journal())
         await asyncio.to_thread(replica.signer.reload)
         replica.follow_keys()
-        offered = replica.signer.offered(self.state, key)
-        if offered is not None and not replica.signing_blocked:
-            await self.rotate(offered, Caller(self.principal, "file", client=""))
+        next_key = replica.signer.offered(self.state, key)
+        if next_key is not None and not replica.signing_blocked:
+            await self.rotate(next_key, Caller(self.principal, "file", client=""))
         return POLL_INTERVAL_S
 
     async def rotate(self, key: Ed25519Signer, caller: Caller) -> str:
-        """Gives a key to all replicas, and puts it in force. Returns the id of the key that it replaces.
+        """Distributes a key to all replicas and activates it. Returns the ID of the previous key.
 
-        Raises core errors, journal errors, `LogError` and `TrustError`.
+        Raises `FederationError`, `JournalError`, `LogError` or `TrustError`.
         """
         async with self._rotating:
             keys, journal = self.replica.keys, self.replica.journal()
-            # The write of a rotation whose caller gave up may be on its way. Its key is needed until it has arrived.
+            # Flush the journal first. A cancelled rotation may still have a write in flight, and its key is needed
+            # until that write commits.
             await journal.submit(lambda _: None)
             old_key_id = self.replica.signer.key_id
             incarnation = str(self.replica.incarnation).encode()

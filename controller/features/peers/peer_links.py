@@ -1,4 +1,7 @@
-"""Records changes of links as `peer_link` events. `controller/fleet/connectivity/peer_links.py` decides them."""
+"""Records state changes of sync links as `peer_link` events.
+
+The state machine is in `controller/fleet/connectivity/peer_links.py`.
+"""
 
 from __future__ import annotations
 
@@ -27,26 +30,26 @@ from federation.events.identifiers import Dot
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
-#: Seconds between two checks of the sessions. It is finer than any limit needs.
+#: Seconds between checks of the sync sessions. This is precise enough for all connectivity thresholds.
 POLL_INTERVAL_S = 1.0
 
 
 class PeerLinkRecorder:
-    """Records the links of one replica while it is leader."""
+    """The leader task that records the state of this controller's sync links."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
         self._links = links
         connectivity = replica.config.connectivity
         self._default: Thresholds = connectivity
-        self._of_domain = {own.domain: own for own in connectivity.domains}
-        #: The inherited record from which each peer's state was last loaded.
+        self._of_domain = {override.domain: override for override in connectivity.domains}
+        #: For each peer, the record from an earlier incarnation that its state was last loaded from.
         self._loaded: dict[str, Dot | None] = {}
-        #: For each peer with a session: since when it has been in sync.
+        #: For each peer with a session, the time since which it has been in sync.
         self._sessions: dict[str, float | None] = {}
 
     async def run(self, journal: Journal) -> None:
-        """Records changes until cancelled. The records of an earlier leader stay valid until a change is found."""
+        """Records link changes until cancelled. A previous leader's records stay valid until a change is detected."""
         peer_links = PeerLinks()
         self._links.schedules.next_syncs.clear()
         while True:
@@ -71,21 +74,21 @@ class PeerLinkRecorder:
                 listener()
 
     def _hops(self) -> Iterator[Hop]:
-        """Yields all links: to the configured parent, and to children that are known or have connected."""
+        """Yields the links to the configured parent, and to every child that is registered or has connected."""
         config, table = self._replica.config, self._replica.state.authority
-        me = config.controller.id
+        own_controller = config.controller.id
         if config.parent is not None:
-            yield Hop(me, config.parent.controller, config.controller.domain)
+            yield Hop(own_controller, config.parent.controller, config.controller.domain)
         domains = child_controllers(config, self._replica.state)
         for controller in sorted(domains.keys() | self._links.children.keys()):
             domain = domains.get(controller) or table.domain_served_by(controller)
             if domain is not None and table.path_of(domain) is not None:
-                yield Hop(me, controller, domain)
+                yield Hop(own_controller, controller, domain)
 
     def _check_link(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
-        inherited = self._inherited_record(hop)
-        if hop.far not in peer_links or inherited not in (None, self._loaded[hop.far]):
-            self._loaded[hop.far] = inherited
+        inherited_dot = self._inherited_record(hop)
+        if hop.far not in peer_links or inherited_dot not in (None, self._loaded[hop.far]):
+            self._loaded[hop.far] = inherited_dot
             self._load_state(peer_links, hop, now_s)
         driver = self._links.syncing().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
@@ -96,13 +99,14 @@ class PeerLinkRecorder:
         )
         next_sync = self._links.schedules.next_syncs.get(hop.far)
         contact = PeerContact(self._links.heard_s(hop.far), in_sync, next_sync, has_backlog)
-        limits = self._of_domain.get(hop.domain, self._default)
-        return peer_links.update(hop.far, contact, limits.autonomous_after_s, now_s)
+        thresholds = self._of_domain.get(hop.domain, self._default)
+        return peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
 
     def _inherited_record(self, hop: Hop) -> Dot | None:
-        """Identifies a link's record if an earlier incarnation wrote it.
+        """Returns the event ID of a link's record if an earlier incarnation of this controller wrote it, otherwise
+        None.
 
-        After a restore, a peer can return such a record at any time, which replaces the one that was loaded.
+        After a restore, a peer can send such a record back at any time. The loaded state must then be replaced.
         """
         write = self._replica.state.winner(link_key(hop))
         if write is None or write.origin.controller != hop.near:
@@ -110,7 +114,7 @@ class PeerLinkRecorder:
         return write.dot if write.origin.incarnation < self._replica.incarnation else None
 
     def _load_state(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> None:
-        """Loads the recorded state of a link. The peer was last heard when its last event was committed here."""
+        """Loads a link's recorded state, using the local commit time of the peer's last event as the last contact."""
         state = self._replica.state
         link = link_key(hop).read(state)
         heard_ms = max(
@@ -122,24 +126,24 @@ class PeerLinkRecorder:
             ),
             default=None,
         )
-        recorded = PeerLinkState.UP
+        recorded_state = PeerLinkState.UP
         if link is not None and link.state == facts_pb2.PEER_LINK_STATE_DOWN:
-            recorded = PeerLinkState.DOWN
+            recorded_state = PeerLinkState.DOWN
             heard_ms = max(heard_ms or 0, link.last_heard_time.ToMilliseconds())
         heard_s = None if heard_ms is None else now_s - max(0, wall_clock_ms() - heard_ms) / 1000
         next_sync = None
         if link is not None and link.HasField("next_sync_time"):
             due_s = now_s + (link.next_sync_time.ToMilliseconds() - wall_clock_ms()) / 1000
             interval_s = link.sync_interval.ToMilliseconds() / 1000
-            recorded = PeerLinkState.SCHEDULED
+            recorded_state = PeerLinkState.SCHEDULED
             next_sync = NextSync.restored(min(due_s, now_s + interval_s), interval_s, now_s)
             self._links.schedules.next_syncs.setdefault(hop.far, next_sync)
-        peer_links.restore(hop.far, recorded, heard_s, now_s, next_sync)
+        peer_links.restore(hop.far, recorded_state, heard_s, now_s, next_sync)
 
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
         for hop, change in changes:
-            # Both times come from one clock at one moment. So their difference is a correct age, even if the clock is
-            # set later.
+            # Derive both times from a single clock reading, so that their difference stays correct if the clock is
+            # adjusted.
             silence_ms = max(0, int((time.monotonic() - change.heard_s) * 1000))
             link = facts_pb2.PeerLink(
                 state=facts_pb2.PEER_LINK_STATE_UP

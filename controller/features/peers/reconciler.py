@@ -1,7 +1,8 @@
-"""The federation work of a controller's leader.
+"""The leader's background work for the federation protocol.
 
-It records conflicts, confirms writes that others made in its place, takes part in transfers of authority, and audits
-what it observed. What is due is decided in `federation/`, and follows from committed facts.
+The reconciler records conflicts, confirms writes that other controllers made in place of this master-of-record,
+completes authority transfers, and audits observed events. The `federation` package derives the pending work from the
+committed state.
 """
 
 from __future__ import annotations
@@ -39,24 +40,24 @@ from federation.writes.transfers import (
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2
 
-#: How often work that depends on clocks is checked, because no commit announces it. An idle peer reports its clock
-#: twice in this time.
+#: Seconds between checks for clock-dependent work, which no commit triggers. An idle peer reports its clock twice per
+#: interval.
 CLOCK_CHECK_INTERVAL_S = 10.0
 
-#: Conflicts recorded in one commit, so that clients' writes can run in between.
-CONFLICTS_AT_ONCE = 64
+#: Maximum number of conflicts recorded per commit, so that client writes are not starved.
+MAX_CONFLICTS_PER_COMMIT = 64
 
-#: Audit entries of observed facts written at once, and the seconds between two such writes. So there are at most 20 per
-#: second. Each entry stands for all facts of its kind.
-OBSERVED_AT_ONCE = 20
+#: Rate limit for audit entries about observed events: 20 per second. Each entry aggregates all events of one kind.
+MAX_OBSERVED_PER_COMMIT = 20
 OBSERVED_INTERVAL_S = 1.0
 
 
 class FederationReconciler(Reconciler[str]):
-    """Each key is one kind of work.
+    """Runs the federation's background work, with one queue key per kind of work.
 
-    Create it before the replica replays its log, so that facts without an audit entry are counted. `latest_ms` returns
-    the latest time that this controller's clock or a linked controller's clock shows, or None if none is linked.
+    Create the reconciler before the replica replays its log, so that it sees events that have not been audited yet.
+    `latest_ms` returns the latest clock reading among this controller and its connected peers, or None if no peer is
+    connected.
     """
 
     def __init__(self, replica: Replica, latest_ms: Callable[[], int | None]) -> None:
@@ -66,7 +67,7 @@ class FederationReconciler(Reconciler[str]):
         self._pending_audit = PendingAudit(self.state)
         replica.store.keep("untold", self._pending_audit)
         self._next_observed_s = 0.0
-        #: `DroppedEvents.changes` when no record was due.
+        #: The value of `DroppedEvents.changes` when all dropped events were last fully recorded.
         self._drops_reported = 0
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))
@@ -83,12 +84,12 @@ class FederationReconciler(Reconciler[str]):
         }
 
     def begin(self) -> None:
-        """Adds all kinds of work."""
+        """Queues all kinds of work."""
         for kind in self._work:
             self.queue.add(kind)
 
     def note(self, applied: AppliedCommit) -> None:
-        """Adds all kinds of work if a commit may have made one of them due."""
+        """Queues all kinds of work if a commit may have created any."""
         if (
             applied.authority_changed
             or self._pending_audit.unaudited
@@ -107,7 +108,7 @@ class FederationReconciler(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         return self._work[key]()
 
-    # Transfers of authority.
+    # Authority transfers.
 
     def _transfer(self) -> ReconcileResult:
         is_due = pending_releases(self.state, self.me) or pending_completions(self.state, self.me)
@@ -144,7 +145,7 @@ class FederationReconciler(Reconciler[str]):
             if proposal.full:
                 return
 
-    # A log that was set back.
+    # Recovery after the event log was rolled back.
 
     def _copy_membership(self) -> ReconcileResult:
         return self._write_membership if self.replica.membership_copies.has_work() else None
@@ -154,7 +155,7 @@ class FederationReconciler(Reconciler[str]):
             record = audit_pb2.AuditRecord(
                 action="membership.reinstated",
                 resource=f"domains/{key.domain}",
-                message="a decision that was lost in a restore was recovered from its second copy",
+                message="a membership change that was lost in a restore was recovered from its redundant copy",
                 details={"aspect": key.aspect, "subject": key.subject, "author": write.principal},
             )
             self.audit(proposal, self._own_domain, record)
@@ -168,7 +169,7 @@ class FederationReconciler(Reconciler[str]):
     def _write_drops(self, proposal: Proposal) -> None:
         for key, dropped in pending_drop_records(self.state, self._own_domain):
             proposal.write(*key, dropped, principal=self.principal)
-            self.audit(proposal, key.domain, _drops_audit(dropped))
+            self.audit(proposal, key.domain, _build_drop_audit_record(dropped))
             if proposal.full:
                 return
 
@@ -181,22 +182,24 @@ class FederationReconciler(Reconciler[str]):
         return self._write_conflicts if conflicts_to_record(self.state, self.me) else None
 
     def _write_conflicts(self, proposal: Proposal) -> None:
-        for due in conflicts_to_record(self.state, self.me)[:CONFLICTS_AT_ONCE]:
-            is_open = self.state.conflicts.open_keys.get(due.key) == due.conflict_id
-            record = build_conflict_record(due, self.state.rank, resolved=not is_open)
+        for conflict in conflicts_to_record(self.state, self.me)[:MAX_CONFLICTS_PER_COMMIT]:
+            is_open = self.state.conflicts.open_keys.get(conflict.key) == conflict.conflict_id
+            record = build_conflict_record(conflict, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
             proposal.write(record.domain, subject, CONFLICT, record, principal=self.principal)
-            entry = _conflict_audit(record)
+            entry = _build_conflict_audit_record(record)
             writes = (
-                due.siblings.get(Dot(Origin(s.controller, s.incarnation), s.sequence))
-                for s in record.siblings
+                conflict.siblings.get(
+                    Dot(Origin(sibling.controller, sibling.incarnation), sibling.sequence)
+                )
+                for sibling in record.siblings
             )
             add_conflict_changes(entry, list(filter(None, writes)))
             self.audit(proposal, record.domain, entry)
             if proposal.full:
                 return
 
-    # Confirmations of writes that were made in this controller's place.
+    # Confirmation of writes that other controllers made in place of this master-of-record.
 
     def _show_lost_changes(self) -> ReconcileResult:
         return write_deletion_conflicts if pending_lost_changes(self.state, self.me) else None
@@ -204,7 +207,7 @@ class FederationReconciler(Reconciler[str]):
     def _confirm(self) -> ReconcileResult:
         return write_confirmations if any(pending_confirmations(self.state, self.me)) else None
 
-    # Observed facts.
+    # Auditing of observed events.
 
     def _audit_observed(self) -> ReconcileResult:
         if not self._pending_audit.unaudited:
@@ -216,7 +219,7 @@ class FederationReconciler(Reconciler[str]):
         return self._write_observed
 
     def _write_observed(self, proposal: Proposal) -> None:
-        for record in self._pending_audit.records(OBSERVED_AT_ONCE):
+        for record in self._pending_audit.records(MAX_OBSERVED_PER_COMMIT):
             write_audit(proposal, record, domain=record.details["domain"])
 
 
@@ -228,42 +231,45 @@ def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
     }
 
 
-def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
+def _build_drop_audit_record(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
     resource = f"domains/{dropped.domain}"
     if not dropped.count:
-        message = "all events that were dropped from the log have come back"
+        message = "all events that were dropped from the log have been recovered"
         return audit_pb2.AuditRecord(action="events.recovered", resource=resource, message=message)
     examples = {
-        f"event.{n:02}": set_back.format_dropped_event(each)
-        for n, each in enumerate(dropped.events, 1)
+        f"event.{index:02}": set_back.format_dropped_event(event)
+        for index, event in enumerate(dropped.events, 1)
     }
     return audit_pb2.AuditRecord(
         action="events.dropped",
         resource=resource,
         reason="EVENTS_DROPPED",
-        message="events were dropped after a restore; they are lost unless their writer appends them again",
+        message="events were dropped after a restore; they are lost unless the controller that wrote "
+        "them appends them again",
         details={"count": set_back.format_dropped_count(dropped), **examples},
     )
 
 
-def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
-    winner = next((f"{s.controller}:{s.sequence}" for s in record.siblings if s.winner), "")
-    left_out = sum(1 for sibling in record.siblings if not sibling.event)
+def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
+    winner = next(
+        (f"{value.controller}:{value.sequence}" for value in record.siblings if value.winner), ""
+    )
+    omitted_count = sum(1 for sibling in record.siblings if not sibling.event)
     details = {
         "conflict": record.conflict_id,
         "aspect": record.aspect,
         "siblings": str(len(record.siblings)),
         "winner": winner,
     }
-    winners = sorted({each.controller for each in record.siblings if each.winner})
-    losers = sorted({each.controller for each in record.siblings if not each.winner})
+    winners = sorted({sibling.controller for sibling in record.siblings if sibling.winner})
+    losers = sorted({sibling.controller for sibling in record.siblings if not sibling.winner})
     message = f"the value of {', '.join(winners)} won over {', '.join(losers)}"
     if reason := recorded_win_reason(record.siblings):
         details["why"] = WIN_EXPLANATIONS[reason]
         is_later = reason == conflict_pb2.WIN_REASON_LATER_WRITE
         message += " by last-write-wins" if is_later else f" because {details['why']}"
-    if left_out:
-        details["values_left_out"] = str(left_out)
+    if omitted_count:
+        details["values_left_out"] = str(omitted_count)
     return audit_pb2.AuditRecord(
         action="conflict.recorded",
         resource=f"domains/{record.domain}/{record.subject}",

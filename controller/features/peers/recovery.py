@@ -1,4 +1,4 @@
-"""Drives recovery mode (`controller.fleet.recovery`): writes its records, and serves ConfirmMembership."""
+"""Drives recovery mode after a restore (see `controller.fleet.recovery`), and implements ConfirmMembership."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 
 from controller.auth.caller import Caller
 from controller.features.domains.governance import draft_retirement
-from controller.features.peers.signing_keys import valid_positions
+from controller.features.peers.signing_keys import find_last_valid_positions
 from controller.fleet import recovery, set_back
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import ETAG_DIGITS
@@ -45,17 +45,19 @@ MAX_LISTED_LOSSES = 1000
 
 
 class RecoveryReconciler(Reconciler[str]):
-    """Ends this controller's recovery when it has caught up, and answers restored children. It has a single key."""
+    """Ends this controller's recovery once it has caught up, and replies to restored children. Uses a single
+    queue key.
+    """
 
     _is_catching_up = False
     _was_recovering = False
 
     def begin(self) -> None:
-        """Queues the work."""
+        """Queues a reconciliation."""
         self.queue.add(self.me)
 
     def note(self, applied: AppliedCommit) -> None:
-        """Queues the work if a commit may have made a record due."""
+        """Queues a reconciliation if a commit may require a new recovery record."""
         if (
             applied.authority_changed
             or applied.of(LOG_ROLLED_BACK, CATCH_UP_TARGET)
@@ -89,7 +91,7 @@ class RecoveryReconciler(Reconciler[str]):
 
 
 class MembershipConfirmation(ServicePart):
-    """Serves ConfirmMembership on one replica."""
+    """Implements ConfirmMembership."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
         super().__init__(replica)
@@ -99,12 +101,18 @@ class MembershipConfirmation(ServicePart):
     async def confirm_membership(
         self, request: controller_pb2.ConfirmMembershipRequest, caller: Caller
     ) -> controller_pb2.ConfirmMembershipResponse:
-        """Applies an administrator's decisions about the subtree and ends recovery mode, all in one commit.
+        """Applies an administrator's membership decisions for the subtree and ends recovery mode, in a single commit.
 
-        The write is never forwarded, and needs no autonomy in recovery mode: it exists for a controller that cannot ask
-        its parent. Raises `InvalidField`, `NotFound` for an unknown controller, `EtagMismatch` if the membership has
-        changed, `InsufficientAutonomy`, and `WrongState` if writes are to be voided although no restore was detected,
-        if a child cannot be admitted, or if a replaced child is neither admitted nor excluded.
+        The write is never forwarded, and needs no autonomy in recovery mode, because it is intended for a controller
+        that cannot reach its parent.
+
+        Raises:
+            InvalidField: If the request is invalid.
+            NotFound: If a controller is unknown.
+            EtagMismatch: If the membership has changed since the preview.
+            InsufficientAutonomy: If the change requires autonomy that this controller does not have.
+            WrongState: If `void_writes` is set but no restore was detected, a child cannot be admitted, or a replaced
+                child is neither admitted nor excluded.
         """
         _check_request(request)
         replica, domain = self._replica, self._own_domain
@@ -112,14 +120,15 @@ class MembershipConfirmation(ServicePart):
         resource = f"domains/{domain}"
         reason = request.reason or "preview"
         preview = self._preview()
-        excluded = _find(preview.members, request.exclude, "exclude")
+        excluded = _find_members(preview.members, request.exclude, "exclude")
         for member in preview.members:
             member.excluded = any(
-                self._state.authority.is_within(member.domain, each.domain) for each in excluded
+                self._state.authority.is_within(member.domain, ancestor.domain)
+                for ancestor in excluded
             )
-        for member in _find(preview.members, request.admit, "admit"):
+        for member in _find_members(preview.members, request.admit, "admit"):
             if member.excluded:
-                raise InvalidField("admit", f"names {member.controller}, which is also excluded")
+                raise InvalidField("admit", f"includes {member.controller}, which is also excluded")
             member.admitted = True
         if not request.validate_only:
             _check_replacements_decided(preview.members)
@@ -132,8 +141,8 @@ class MembershipConfirmation(ServicePart):
             if (excluded or request.admit) and not replica.is_recovering:
                 check_autonomy(context, OPERATE)
             self._restore_children(context, caller, preview.members)
-            for each in excluded:
-                draft_retirement(context, each.domain, reason)
+            for excluded_member in excluded:
+                draft_retirement(context, excluded_member.domain, reason)
             for seal in seals:
                 context.write(seal.domain, f"controllers/{seal.controller}", STREAM_SEALED, seal)
             replace_key = request.replace_key or bool(excluded)
@@ -146,14 +155,16 @@ class MembershipConfirmation(ServicePart):
         if preview.recovery_mode:
             reply.unsynced_children.extend(self._unsynced_children(preview))
         if request.validate_only:
-            sees = replica.authorizer.sees(caller)
-            losses = [loss for loss in await list_losses(replica) if sees(loss.domain)]
+            is_visible = replica.authorizer.sees(caller)
+            losses = [loss for loss in await list_losses(replica) if is_visible(loss.domain)]
             reply.losses.extend(losses[:MAX_LISTED_LOSSES])
             reply.omitted_loss_count = len(losses) - len(reply.losses)
         return reply
 
     def _unsynced_children(self, preview: controller_pb2.ConfirmMembershipResponse) -> list[str]:
-        """Returns the children that stay trusted, and may not have returned the decisions that the backup lacks."""
+        """Returns the trusted children that have not synced since the restore, and may have changes missing from the
+        backup.
+        """
         restore_ms = preview.restore_time.ToMilliseconds()
         unsynced = {
             peer.controller
@@ -192,25 +203,27 @@ class MembershipConfirmation(ServicePart):
     def _restore_children(
         self, context: WriteContext, caller: Caller, members: Sequence[Member]
     ) -> None:
-        """Adds the admitted children to the tree, and also the excluded ones, so that they can be retired."""
-        pending, start_size = self._grants.pending(), context.proposal.size
-        lost = {record.domain: record for record in lost_children(self._replica)}
+        """Restores the admitted children to the domain tree. Excluded children are restored too, so that they can be
+        retired.
+        """
+        pending_grants, start_size = self._grants.pending(), context.proposal.size
+        lost_records = {record.domain: record for record in lost_children(self._replica)}
         for member in members:
             is_missing = member.state == controller_pb2.MEMBERSHIP_STATE_MISSING
             if not (member.admitted or (member.excluded and is_missing)):
                 continue
             if member.grant_presented:
-                grant = pending[member.controller]
+                grant = pending_grants[member.controller]
                 admit(context.proposal, grant)
                 if member.admitted:
                     self._audit_admission(context, caller, grant)
             elif member.excluded:
-                context.write(*authority_key(member.domain), lost[member.domain])
+                context.write(*authority_key(member.domain), lost_records[member.domain])
             elif member.state != controller_pb2.MEMBERSHIP_STATE_TRUSTED:
-                raise _not_admissible(member)
+                raise _admission_error(member)
         if context.proposal.size - start_size > FULL_BYTES:
             raise InvalidField(
-                "admit", "does not fit into one commit; admit fewer children at a time"
+                "admit", "lists too many children for one commit; admit fewer children at a time"
             )
 
     def _audit_admission(self, context: WriteContext, caller: Caller, grant: Grant) -> None:
@@ -223,73 +236,87 @@ class MembershipConfirmation(ServicePart):
 
     def _members(self) -> list[Member]:
         state, members = self._state, []
-        sealed = state.validity.bounds.sealed_incarnation
-        pending = self._grants.pending()
-        replaced = {name for name, g in pending.items() if g.revoked_incarnation > sealed(name)}
+        revoked_incarnation = state.validity.bounds.sealed_incarnation
+        pending_grants = self._grants.pending()
+        replaced = {
+            name
+            for name, pending_grant in pending_grants.items()
+            if pending_grant.revoked_incarnation > revoked_incarnation(name)
+        }
         regranted = {
             grant.controller
             for grant in state.keys.grants()
-            if grant.first_incarnation > sealed(grant.controller)
+            if grant.first_incarnation > revoked_incarnation(grant.controller)
         }
-        for each in recovery.descendant_controllers(state.authority, self._own_domain):
-            member = Member(controller=each.controller, domain=each.domain, parent=each.parent)
-            if each.domain in state.authority.retired:
+        for record in recovery.descendant_controllers(state.authority, self._own_domain):
+            member = Member(
+                controller=record.controller, domain=record.domain, parent=record.parent
+            )
+            if record.domain in state.authority.retired:
                 member.state = controller_pb2.MEMBERSHIP_STATE_RETIRED
-            elif sealed(each.controller) and each.controller not in regranted:
+            elif revoked_incarnation(record.controller) and record.controller not in regranted:
                 member.state = controller_pb2.MEMBERSHIP_STATE_REVOKED
-            elif each.controller in replaced:
+            elif record.controller in replaced:
                 member.state = controller_pb2.MEMBERSHIP_STATE_REPLACED
             else:
                 member.state = controller_pb2.MEMBERSHIP_STATE_TRUSTED
             members.append(member)
-        lost = {each.domain: each.controller for each in lost_children(self._replica)}
-        lost |= {each.domain: each.controller for each in pending.values()}
+        lost_controllers = {
+            child.domain: child.controller for child in lost_children(self._replica)
+        }
+        lost_controllers |= {grant.domain: grant.controller for grant in pending_grants.values()}
         missing = controller_pb2.MEMBERSHIP_STATE_MISSING
         members += [
             Member(controller=controller, domain=domain, parent=self._own_domain, state=missing)
-            for domain, controller in lost.items()
+            for domain, controller in lost_controllers.items()
             if domain not in state.authority.records
         ]
         for member in members:
-            member.grant_presented = member.controller in pending
+            member.grant_presented = member.controller in pending_grants
         return sorted(members, key=lambda member: member.domain)
 
     async def _seals(
         self,
         preview: controller_pb2.ConfirmMembershipResponse,
-        named: Sequence[Member],
+        excluded_members: Sequence[Member],
         reason: str,
     ) -> list[StreamSealed]:
-        """Returns the revocations that void what the excluded controllers have sent since the restore."""
+        """Builds the revocations that invalidate the events received from the excluded controllers since the
+        restore.
+        """
         if not preview.HasField("restore_time"):
             raise WrongState(
-                "this controller has not detected a restore, so there is no time from which to void writes",
+                "cannot invalidate writes since the restore: this controller has not detected a restore",
                 next_step="use `souverixctl federation revoke-controller --void-since TIME`",
             )
         state, since_ms, seals = self._state, preview.restore_time.ToMilliseconds(), []
-        # A deeper domain that has appeared since the restore becomes void together with its creation.
-        restored = {
-            s.domain for s, held in state.streams.items() if held.index.last_before(since_ms)
+        # A subdomain created after the restore needs no revocation, because its creation is invalidated.
+        restored_domains = {
+            stream.domain
+            for stream, stream_state in state.streams.items()
+            if stream_state.index.last_before(since_ms)
         }
-        for each in preview.members:
-            if each in named or (each.excluded and each.domain in restored):
-                positions = await valid_positions(
-                    self._replica, each.controller, each.domain, since_ms
+        for member in preview.members:
+            if member in excluded_members or (
+                member.excluded and member.domain in restored_domains
+            ):
+                positions = await find_last_valid_positions(
+                    self._replica, member.controller, member.domain, since_ms
                 )
                 seals.append(
-                    build_revocation(state, each.controller, each.domain, positions, reason)
+                    build_revocation(state, member.controller, member.domain, positions, reason)
                 )
         return seals
 
 
-def _not_admissible(member: Member) -> WrongState:
+def _admission_error(member: Member) -> WrongState:
     if member.state == controller_pb2.MEMBERSHIP_STATE_MISSING:
         return WrongState(
             f"{member.controller} has not presented its grant to this replica",
             next_step="wait until it connects, or import one of its bundles",
         )
     state = enum_field_name(member, "state").lower()
-    return WrongState(f"{member.controller} is {state}, and cannot be admitted")
+    return WrongState(f"cannot admit {member.controller}: it is {state}")
 
 
 def _check_replacements_decided(members: Iterable[Member]) -> None:
@@ -297,7 +324,8 @@ def _check_replacements_decided(members: Iterable[Member]) -> None:
         is_decided = member.admitted or member.excluded
         if member.state == controller_pb2.MEMBERSHIP_STATE_REPLACED and not is_decided:
             raise WrongState(
-                f"{member.controller} was replaced after the backup, and this confirmation would trust its old host",
+                f"{member.controller} was replaced after the backup was taken, so confirming the "
+                "membership would trust its old host again",
                 next_step=f"add --admit {member.controller} to trust only the new host, or exclude it",
             )
 
@@ -307,18 +335,18 @@ def _check_request(request: controller_pb2.ConfirmMembershipRequest) -> None:
     if not (request.reason or request.validate_only):
         raise InvalidField("reason", "is required for the audit log")
     if request.void_writes and not request.exclude:
-        raise InvalidField("void_writes", "applies to excluded controllers, and none is excluded")
+        raise InvalidField("void_writes", "requires at least one excluded controller")
 
 
-def _find(members: Sequence[Member], names: Iterable[str], field: str) -> list[Member]:
-    """Returns the members with these controller IDs or domain IDs. Raises `InvalidField` and `NotFound`."""
-    found = {}
+def _find_members(members: Sequence[Member], names: Iterable[str], field: str) -> list[Member]:
+    """Returns the members with the given controller IDs or domain IDs. Raises `InvalidField` or `NotFound`."""
+    members_by_domain = {}
     for name in names:
         check_id(name, field)
-        matches = [each for each in members if name in (each.controller, each.domain)]
+        matches = [member for member in members if name in (member.controller, member.domain)]
         if not matches:
             raise NotFound(
-                f"there is no controller {name} below this controller",
+                f"controller {name} not found downstream of this controller",
                 field=field,
                 next_step=f"list the members: {recovery.PREVIEW_COMMAND}",
             )
@@ -326,13 +354,15 @@ def _find(members: Sequence[Member], names: Iterable[str], field: str) -> list[M
             raise InvalidField(
                 field, f"is ambiguous: {name} is both a controller ID and a domain ID"
             )
-        found[matches[0].domain] = matches[0]
-    return list(found.values())
+        members_by_domain[matches[0].domain] = matches[0]
+    return list(members_by_domain.values())
 
 
 def _count_events_since(state: FederationState, since_ms: int) -> Counter[str]:
-    """Returns the number of events that have arrived since a time, by writer."""
+    """Counts the events received since `since_ms`, by originating controller."""
     counts: Counter[str] = Counter()
-    for stream, held in state.streams.items():
-        counts[stream.origin.controller] += held.received - held.index.last_before(since_ms)
+    for stream, stream_state in state.streams.items():
+        counts[stream.origin.controller] += stream_state.received - stream_state.index.last_before(
+            since_ms
+        )
     return counts

@@ -1,5 +1,7 @@
-"""Signing keys: rotates this controller's key, revokes or grants keys of controllers below, and publishes successors of
-the root key. Root private keys are never needed here.
+"""SigningKeyService: manages the keys with which controllers sign events.
+
+The service rotates this controller's key, grants and revokes the keys of downstream controllers, and publishes root key
+successions. It never needs a root private key.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from souverix.v1 import signing_key_pb2
 
 
 class SigningKeyService(ServicePart):
-    """The service of one replica."""
+    """Implements the SigningKeyService RPCs."""
 
     def __init__(self, replica: Replica, rotation: KeyRotation) -> None:
         super().__init__(replica)
@@ -50,42 +52,46 @@ class SigningKeyService(ServicePart):
     async def rotate_signing_key(
         self, request: signing_key_pb2.RotateSigningKeyRequest, caller: Caller
     ) -> signing_key_pb2.RotateSigningKeyResponse:
-        """Replaces this controller's signing key by the next one. Creates the next key if none is prepared.
+        """Rotates this controller's signing key, generating a new key unless one has been provided.
 
-        Raises `WrongState` if signing is blocked, or if the file of the next key is unusable, and `InRecoveryMode`.
+        Raises `WrongState` if signing is blocked or the next key file is unusable, and `InRecoveryMode` after a
+        restore.
         """
         replica, keys = self._replica, self._replica.signer
         replica.require_leader()
-        me = replica.config.controller.id
-        reply = signing_key_pb2.RotateSigningKeyResponse(controller=me, old_key_id=keys.key_id)
+        controller_id = replica.config.controller.id
+        reply = signing_key_pb2.RotateSigningKeyResponse(
+            controller=controller_id, old_key_id=keys.key_id
+        )
         if replica.signing_blocked:
             raise WrongState(
-                f"{me} may sign nothing with the key it has ({replica.signing_blocked}), so it cannot name "
-                "another; its parent grants it one (souverixctl federation grant-key)",
+                f"cannot rotate the signing key of {controller_id}: its current key is not allowed to sign "
+                f"({replica.signing_blocked}); grant it a new key at its parent with `souverixctl "
+                "federation grant-key`",
                 why=replica.signing_blocked,
             )
-        # Peers may still return another version of this log, which could not be merged once its key is replaced.
+        # Peers may still send back a diverged version of this log, which could not be merged after a key rotation.
         require_not_recovering(self._state, replica.identity, "rotate its signing key")
         try:
             await asyncio.to_thread(keys.reload)
-            offered = keys.offered(self._state, me)
+            next_key = keys.offered(self._state, controller_id)
             if request.validate_only:
-                if offered is not None:
-                    reply.key_id, reply.public_key = offered.key_id, offered.public_key
+                if next_key is not None:
+                    reply.key_id, reply.public_key = next_key.key_id, next_key.public_key
                 return reply
-            key = offered or Ed25519Signer.generate()
+            key = next_key or Ed25519Signer.generate()
             reply.old_key_id = await self._rotation.rotate(key, caller)
         except (OSError, TrustError) as error:
-            raise WrongState(f"the file of the next signing key cannot be used: {error}") from error
+            raise WrongState(f"cannot use the next signing key file: {error}") from error
         reply.key_id, reply.public_key = key.key_id, key.public_key
         return reply
 
     async def revoke_controller(
         self, request: signing_key_pb2.RevokeControllerRequest, caller: Caller
     ) -> signing_key_pb2.RevokeControllerResponse:
-        """Revokes the streams of a controller below, and grants it a new key if the request has one.
+        """Revokes a downstream controller's event streams, and grants it a new key if the request contains one.
 
-        Raises `InvalidWrite` for an invalid request, and the errors of `write_as_parent`.
+        Raises `InvalidWrite` for an invalid request, and propagates errors from `write_as_parent`.
         """
         state, controller = self._state, request.controller
         domain = self._domain_of(request, caller)
@@ -93,33 +99,37 @@ class SigningKeyService(ServicePart):
         since_ms = request.void_since.ToMilliseconds() if request.HasField("void_since") else None
         if since_ms is not None and since_ms <= 0:
             raise InvalidWrite(
-                "void_since is before 1970; leave it out to void nothing that is in effect"
+                "void_since must be after 1970-01-01; omit it to keep all applied events valid"
             )
-        positions = await valid_positions(self._replica, controller, domain, since_ms)
+        positions = await find_last_valid_positions(self._replica, controller, domain, since_ms)
 
         def decide(context: WriteContext) -> None:
-            sealed = build_revocation(state, controller, domain, positions, request.reason)
-            context.write(domain, subject, STREAM_SEALED, sealed)
+            revocation = build_revocation(state, controller, domain, positions, request.reason)
+            context.write(domain, subject, STREAM_SEALED, revocation)
             if request.public_key:
                 check_public_key("public_key", request.public_key)
-                first = sealed.incarnation + 1
-                grant = build_key_grant(state, controller, domain, request.public_key, first)
+                first_incarnation = revocation.incarnation + 1
+                grant = build_key_grant(
+                    state, controller, domain, request.public_key, first_incarnation
+                )
                 _write_grant(context, grant)
 
-        received = sum(state.streams[stream].received for stream in positions)
-        voided = received - sum(last for last, _ in positions.values())
+        received_count = sum(state.streams[stream].received for stream in positions)
+        invalidated_count = received_count - sum(last for last, _ in positions.values())
 
-        def show(_: Facts, reply: signing_key_pb2.RevokeControllerResponse) -> None:
+        def fill_reply(_: Facts, reply: signing_key_pb2.RevokeControllerResponse) -> None:
             reply.stream_count = sum(last > 0 for last, _ in positions.values())
-            reply.voided_event_count = voided
+            reply.voided_event_count = invalidated_count
 
         parent, resource = require_parent(state, domain), f"domains/{domain}/{subject}"
-        return await write_as_parent(self._replica, request, caller, parent, resource, decide, show)
+        return await write_as_parent(
+            self._replica, request, caller, parent, resource, decide, fill_reply
+        )
 
     async def grant_signing_key(
         self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
     ) -> signing_key_pb2.GrantSigningKeyResponse:
-        """Grants a key to a controller below."""
+        """Grants a signing key to a downstream controller."""
         domain = self._domain_of(request, caller)
         subject = f"controllers/{request.controller}"
 
@@ -128,11 +138,13 @@ class SigningKeyService(ServicePart):
             grant = build_key_grant(self._state, request.controller, domain, request.public_key)
             _write_grant(context, grant)
 
-        def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
+        def fill_reply(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = compute_key_id(request.public_key)
 
         parent, resource = require_parent(self._state, domain), f"domains/{domain}/{subject}"
-        return await write_as_parent(self._replica, request, caller, parent, resource, decide, show)
+        return await write_as_parent(
+            self._replica, request, caller, parent, resource, decide, fill_reply
+        )
 
     async def get_root_chain(
         self, request: signing_key_pb2.GetRootChainRequest, caller: Caller
@@ -149,7 +161,7 @@ class SigningKeyService(ServicePart):
     async def publish_root_chain(
         self, request: signing_key_pb2.PublishRootChainRequest, caller: Caller
     ) -> signing_key_pb2.PublishRootChainResponse:
-        """Publishes the successors in a chain that are not published yet."""
+        """Publishes the root key successions in a chain that have not been published yet."""
         domain = find_root_domain(self._state, self._replica.config.controller.domain)
         published_count = 0
 
@@ -157,23 +169,28 @@ class SigningKeyService(ServicePart):
             nonlocal published_count
             self._check_chain(request.chain.successions)
             key = succession_key(domain)
-            newest = context.proposal.winner(key)
-            new = request.chain.successions[newest.body().number if newest is not None else 0 :]
-            for succession in new:
+            last_published = context.proposal.winner(key)
+            unpublished = request.chain.successions[
+                last_published.body().number if last_published is not None else 0 :
+            ]
+            for succession in unpublished:
                 context.write(*key, succession)
-            published_count = len(new)
+            published_count = len(unpublished)
 
-        def show(_: Facts, reply: signing_key_pb2.PublishRootChainResponse) -> None:
+        def fill_reply(_: Facts, reply: signing_key_pb2.PublishRootChainResponse) -> None:
             reply.published_count = published_count
 
         return await write_as_parent(
-            self._replica, request, caller, domain, f"domains/{domain}", decide, show
+            self._replica, request, caller, domain, f"domains/{domain}", decide, fill_reply
         )
 
     def _check_chain(self, successions: Sequence[signing_key_pb2.RootSuccession]) -> None:
-        """Refuses a chain that others would quarantine with all that follows. Raises `InvalidWrite`, `WrongState`."""
+        """Validates a root chain. Raises `InvalidWrite` or `WrongState`.
+
+        Other controllers would quarantine an invalid chain together with all later events in its stream.
+        """
         if not successions:
-            raise InvalidField("chain", "is required: at least one succession")
+            raise InvalidField("chain", "must contain at least one key succession")
         roots = self._state.keys.roots
         try:
             check_chain(roots.verifier, successions)
@@ -182,13 +199,14 @@ class SigningKeyService(ServicePart):
         difference = roots.difference(successions)
         if difference is RootChainMismatch.FORKED:
             raise WrongState(
-                "the chain names another root after one that is known here than the chain in force, which ends with "
-                f"root {compute_key_id(roots.current)}; what was published is not taken back",
+                "the chain diverges from the active root chain, which ends with root "
+                f"{compute_key_id(roots.current)}; published successions cannot be replaced",
                 field="chain",
             )
         if difference is not None:
             raise InvalidWrite(
-                "the chain is of another federation: its genesis or its roots are not those known here",
+                "the chain belongs to another federation: its genesis or root keys do not match this "
+                "controller's",
                 field="chain",
             )
 
@@ -197,25 +215,37 @@ class SigningKeyService(ServicePart):
         request: signing_key_pb2.RevokeControllerRequest | signing_key_pb2.GrantSigningKeyRequest,
         caller: Caller,
     ) -> str:
-        """Returns the domain that the controller in a request serves. Raises core errors."""
+        """Validates and authorizes a request, and returns the domain of its target controller. Raises
+        `FederationError`.
+        """
         check_id(request.controller, "controller")
         check_text(request.reason, "reason")
         state, controller = self._state, request.controller
-        served = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
+        served_domain = state.authority.domain_served_by(controller) or state.keys.domain_of(
+            controller
+        )
         self._replica.authorizer.check_domain(
-            method_for_request(request), caller, served or UNKNOWN_DOMAIN
+            method_for_request(request), caller, served_domain or UNKNOWN_DOMAIN
         )
         return require_downstream_domain(
             state, find_root_domain(state, self._own_domain), controller
         )
 
 
-async def valid_positions(
+async def find_last_valid_positions(
     replica: Replica, controller: str, domain: str, void_since_ms: int | None
 ) -> dict[StreamId, Position]:
-    """Returns the last event of each stream that stays valid when `controller`, which serves `domain`, is revoked.
+    """Returns, for each of a controller's streams, the last event that stays valid when the controller is revoked.
 
-    That is the last valid event here, or the last one that arrived before `void_since_ms`. Raises `LogError`.
+    Args:
+        replica: The local replica.
+        controller: The ID of the controller to revoke.
+        domain: The domain that the controller serves.
+        void_since_ms: Events that arrived at or after this time (since the epoch) become invalid. If None, all
+            currently valid events stay valid.
+
+    Raises:
+        LogError: If the event log cannot be read.
     """
     positions: dict[StreamId, Position] = {}
     for stream in streams_in_subtree(replica.state, controller, domain):
@@ -223,29 +253,32 @@ async def valid_positions(
         positions[stream] = last_valid_position(stream_state)
         limit = replica.state.limit(stream)
         if limit is not None and stream_state.applied == limit.last:
-            # Only the earlier revocation still knows the chain hash at which the valid events end.
+            # The chain hash of the last valid event is now stored only in the earlier revocation.
             positions[stream] = (limit.last, limit.chain_hash)
         if void_since_ms is not None:
-            before = stream_state.index.last_before(void_since_ms)
-            if before < positions[stream][0]:
-                positions[stream] = (before, await _chain_hash(replica, stream, before))
+            cutoff_sequence = stream_state.index.last_before(void_since_ms)
+            if cutoff_sequence < positions[stream][0]:
+                positions[stream] = (
+                    cutoff_sequence,
+                    await _read_chain_hash(replica, stream, cutoff_sequence),
+                )
     return positions
 
 
-async def _chain_hash(replica: Replica, stream: StreamId, last: int) -> bytes:
-    """Returns the chain hash after the last event of a run, read from the log. Raises `LogError`."""
-    if last == 0:
+async def _read_chain_hash(replica: Replica, stream: StreamId, last_sequence: int) -> bytes:
+    """Reads the chain hash of the event run that ends at sequence number `last_sequence`. Raises `LogError`."""
+    if last_sequence == 0:
         return b""
-    offset = replica.state.streams[stream].index.offset_of(last)
+    offset = replica.state.streams[stream].index.offset_of(last_sequence)
     commits = await replica.read_commits(offset, 1) if offset is not None else []
     for run in commits[0].runs if commits else ():
-        if run.seal.sequence == last and stream_from_message(run.stream) == stream:
+        if run.seal.sequence == last_sequence and stream_from_message(run.stream) == stream:
             return run.seal.chain_hash
-    raise LogError(f"event {last} of {stream} is not where the index says")
+    raise LogError(f"event {last_sequence} of {stream} not found at its indexed log offset")
 
 
 def _write_grant(context: WriteContext, grant: facts_pb2.KeyGrant) -> None:
-    """Drafts a grant with an endorsement, which proves the key to the controller's air-gapped children."""
+    """Writes a key grant with an endorsement, which lets the controller's air-gapped children verify the key."""
     endorsement = context.proposal.endorse(grant.controller, grant.domain, grant.public_key)
     grant.endorsement.CopyFrom(endorsement)
     context.write(grant.domain, f"controllers/{grant.controller}", KEY_GRANT, grant)

@@ -1,4 +1,4 @@
-"""A controller's place in the federation, for people who may see only some of its domains."""
+"""Describes a controller's position in the domain tree, for users who may have access to only some domains."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from federation.rules.authority import AutonomyPermission
 from souverix.v1 import controller_pb2
 
 
-def site_of(replica: Replica, sees: DomainVisibility) -> controller_pb2.GetSiteResponse:
-    """Returns where a caller begins, and what the controller may decide if it is cut off."""
-    table, own = replica.state.authority, replica.config.controller.domain
-    seen = {each for each in table.records if sees(each)}
-    tops = sorted(
-        each
-        for each in seen
-        if table.records[each].parent not in seen and is_known_domain(replica.state, each)
+def describe_site(replica: Replica, is_visible: DomainVisibility) -> controller_pb2.GetSiteResponse:
+    """Returns the caller's home and topmost visible domains, and this controller's autonomy if it is disconnected."""
+    table, own_domain = replica.state.authority, replica.config.controller.domain
+    visible_domains = {domain for domain in table.records if is_visible(domain)}
+    top_domains = sorted(
+        domain
+        for domain in visible_domains
+        if table.records[domain].parent not in visible_domains
+        and is_known_domain(replica.state, domain)
     )
-    nearest = min(tops, key=lambda each: not table.is_within(each, own), default="")
+    nearest = min(
+        top_domains, key=lambda domain: not table.is_within(domain, own_domain), default=""
+    )
     site = controller_pb2.GetSiteResponse(
-        domain=own,
-        visible_domains=tops,
-        home_domain=own if own in seen else nearest,
+        domain=own_domain,
+        visible_domains=top_domains,
+        home_domain=own_domain if own_domain in visible_domains else nearest,
         recovery_mode=replica.is_recovering,
     )
-    record = table.records.get(own)
+    record = table.records.get(own_domain)
     if record is None or not record.parent:
         return site
     site.parent, freshness = record.parent, current_freshness(replica)

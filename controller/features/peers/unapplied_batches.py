@@ -1,4 +1,4 @@
-"""Events that were received but have no effect: lists them, and records a decision to accept or discard them."""
+"""Lists batches of events that were received but not applied, and records decisions to accept or discard them."""
 
 from __future__ import annotations
 
@@ -24,46 +24,46 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2
 
-#: Reasons for which an operator may accept the events. Only the signing key is in doubt, not the content.
-ACCEPTABLE = frozenset({KEY_UNKNOWN, KEY_NOT_VALID, KEY_SUPERSEDED})
+#: Reasons that an operator may override by accepting the batch. They concern only the signing key, not the content.
+OVERRIDABLE_REASONS = frozenset({KEY_UNKNOWN, KEY_NOT_VALID, KEY_SUPERSEDED})
 
-#: Reasons that are already a final decision.
-DECIDED = frozenset({STREAM_SEALED, CHAIN_CONFLICT})
+#: Reasons that are final and cannot be overridden.
+FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONFLICT})
 
-#: Hexadecimal digits of the chain hash in a name. Enough to tell apart two batches of one stream with the same end.
+#: Hexadecimal digits of the chain hash in a batch name, to distinguish batches that end at the same sequence number.
 NAME_DIGITS = 16
 
 
 class UnappliedBatchMethods(ServicePart):
-    """The methods of one replica."""
+    """Implements ListUnappliedBatches and DecideUnappliedBatch."""
 
     async def list_unapplied_batches(
         self, request: controller_pb2.ListUnappliedBatchesRequest, caller: Caller
     ) -> controller_pb2.ListUnappliedBatchesResponse:
         """Returns a page of unapplied batches."""
-        covers = domain_filter(self._replica, request)
+        in_scope = domain_filter(self._replica, request)
         batches = {
             batch.name: batch
-            for batch in unapplied_batches(self._state)
-            if covers(batch.stream.domain)
+            for batch in find_unapplied_batches(self._state)
+            if in_scope(batch.stream.domain)
         }
         return paginate(request, sorted(batches), batches.get)
 
     async def decide_unapplied_batch(
         self, request: controller_pb2.DecideUnappliedBatchRequest, caller: Caller
     ) -> controller_pb2.DecideUnappliedBatchResponse:
-        """Accepts or discards the events, as the master-of-record of the parent domain.
+        """Accepts or discards a batch. The parent domain's master-of-record performs the write.
 
-        Raises `InvalidField` without a reason.
+        Raises `InvalidField` if no reason is given.
         """
         check_text(request.reason, "reason")
         if not request.reason:
-            raise InvalidField("reason", "is required: it is what the audit log will say")
-        domain = _domain_in(request.name)
+            raise InvalidField("reason", "is required for the audit log")
+        domain = _parse_domain(request.name)
         self._replica.authorizer.check_domain(method_for_request(request), caller, domain)
 
         def decide(context: WriteContext) -> None:
-            batch = _batch_named(self._state, request.name)
+            batch = _require_batch(self._state, request.name)
             _check_decision(batch, request.decision)
             stream = batch.stream
             decision = facts_pb2.UnappliedBatchDecision(
@@ -84,15 +84,17 @@ class UnappliedBatchMethods(ServicePart):
         return await write_as_parent(self._replica, request, caller, parent, resource, decide)
 
 
-def unapplied_batches(state: FederationState) -> Iterator[controller_pb2.UnappliedBatch]:
-    """Yields all unapplied batches. What waits in one stream is one batch: a decision applies to all of it."""
+def find_unapplied_batches(state: FederationState) -> Iterator[controller_pb2.UnappliedBatch]:
+    """Yields all unapplied batches. The pending events of a stream form one batch, and are accepted or discarded
+    together.
+    """
     for stream, stream_state in state.streams.items():
         if stream_state.applied < stream_state.received:
-            yield _waiting_batch(stream, stream_state)
-    for stream, refused in state.evidence.items():
-        for chain_hash, run in refused.items():
+            yield _build_pending_batch(stream, stream_state)
+    for stream, rejected_runs in state.evidence.items():
+        for chain_hash, run in rejected_runs.items():
             if not run.discarded:
-                yield _batch(
+                yield _build_batch(
                     stream,
                     run.first_sequence,
                     run.last_sequence,
@@ -106,7 +108,9 @@ def unapplied_batches(state: FederationState) -> Iterator[controller_pb2.Unappli
                 )
 
 
-def _waiting_batch(stream: StreamId, stream_state: StreamState) -> controller_pb2.UnappliedBatch:
+def _build_pending_batch(
+    stream: StreamId, stream_state: StreamState
+) -> controller_pb2.UnappliedBatch:
     if not stream_state.waiting:
         state = controller_pb2.BATCH_STATE_VOID
     elif stream_state.quarantine_reason:
@@ -114,7 +118,7 @@ def _waiting_batch(stream: StreamId, stream_state: StreamState) -> controller_pb
     else:
         state = controller_pb2.BATCH_STATE_PENDING
     first = stream_state.applied + 1
-    return _batch(
+    return _build_batch(
         stream,
         first,
         stream_state.received,
@@ -127,7 +131,7 @@ def _waiting_batch(stream: StreamId, stream_state: StreamState) -> controller_pb
     )
 
 
-def _batch(
+def _build_batch(
     stream: StreamId, first: int, last: int, chain_hash: bytes, **fields: object
 ) -> controller_pb2.UnappliedBatch:
     origin, digits = stream.origin, chain_hash.hex()[:NAME_DIGITS]
@@ -147,38 +151,42 @@ def _check_decision(batch: controller_pb2.UnappliedBatch, decision: int) -> None
         controller_pb2.BATCH_DECISION_ACCEPT,
         controller_pb2.BATCH_DECISION_DISCARD,
     ):
-        raise InvalidField("decision", "is required: accept or discard")
-    if batch.reason in DECIDED:
+        raise InvalidField("decision", "must be accept or discard")
+    if batch.reason in FINAL_REASONS:
         raise WrongState(
-            f"{batch.name} is void since its stream was revoked ({batch.reason}); there is nothing left to decide",
+            f"{batch.name} cannot be accepted or discarded: it was invalidated when its stream was "
+            f"revoked ({batch.reason})",
             name=batch.name,
         )
     if decision == controller_pb2.BATCH_DECISION_ACCEPT and (
-        batch.state == controller_pb2.BATCH_STATE_REJECTED or batch.reason not in ACCEPTABLE
+        batch.state == controller_pb2.BATCH_STATE_REJECTED
+        or batch.reason not in OVERRIDABLE_REASONS
     ):
         raise WrongState(
-            f"{batch.name} cannot be accepted, because its content is in doubt and not only its key ({batch.reason}); "
-            "it takes effect by itself once what it lacks arrives, or it can be discarded",
+            f"{batch.name} cannot be accepted: the problem ({batch.reason}) is not limited to its "
+            "signing key; discard it, or wait for it to be applied automatically once its "
+            "dependencies arrive",
             name=batch.name,
         )
 
 
-def _batch_named(state: FederationState, name: str) -> controller_pb2.UnappliedBatch:
-    for batch in unapplied_batches(state):
+def _require_batch(state: FederationState, name: str) -> controller_pb2.UnappliedBatch:
+    for batch in find_unapplied_batches(state):
         if batch.name == name:
             return batch
     raise NotFound(
-        f"no unapplied batch is named {name[:200]!r}; it took effect, or more events came since: list again",
+        f"unapplied batch {name[:200]!r} not found; it may have been applied, or renamed because more "
+        "events arrived, so list the batches again",
         field="name",
     )
 
 
-def _domain_in(name: str) -> str:
+def _parse_domain(name: str) -> str:
     parts = name.split("/")
     if len(parts) != 7 or parts[0] != "unapplied":
         raise InvalidField(
             "name",
-            "must be one that ListUnappliedBatches returned: "
-            "unapplied/DOMAIN/CONTROLLER/INCARNATION/LANE/LAST/HASH",
+            "must have the form unapplied/DOMAIN/CONTROLLER/INCARNATION/LANE/LAST/HASH, as returned "
+            "by ListUnappliedBatches",
         )
     return parts[1]

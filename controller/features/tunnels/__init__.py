@@ -1,15 +1,15 @@
-"""Tunnels to nodes, for their logs and their local ports."""
+"""Tunnels to nodes, for log streaming and port forwarding."""
 
 from __future__ import annotations
 
-from controller.features.tunnels.api import Tunnels
+from controller.features.tunnels.api import TunnelService
 from controller.rpc.host import Host
 from souverix.v1 import tunnel_pb2
 
 
 def install(host: Host) -> None:
-    """Serves tunnels for callers, and for the parent."""
-    tunnels = Tunnels(host)
+    """Registers TunnelService, and the handler for tunnel requests from the parent controller."""
+    tunnels = TunnelService(host)
     host.serve(tunnel_pb2, tunnels)
     host.links.on_tunnel = tunnels.requested
     host.on_stop(tunnels.stop)

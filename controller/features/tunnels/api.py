@@ -1,4 +1,4 @@
-"""The tunnels through one controller: those of its callers, and those that its parent asks for."""
+"""TunnelService: relays tunnels that are opened by this controller's clients or forwarded by its parent."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from grpc import StatusCode
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied, ServiceError
-from controller.features.tunnels.auditing import CALLER_LEFT, audited
-from controller.features.tunnels.routes import NextHop, Routes, method_for
+from controller.features.tunnels.auditing import CALLER_DISCONNECTED, audit_tunnel
+from controller.features.tunnels.routes import NextHop, TunnelRouter, get_tunnel_method
 from controller.rpc.host import Host
 from controller.rpc.request_fields import check_times, reject_unknown_fields
 from controller.rpc.services import ServicePart
@@ -33,80 +33,83 @@ from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, first_of
 from souverix.v1 import tunnel_pb2
 from souverix.v1.tunnel_pb2 import TunnelRequest
 
-#: Most tunnels of one principal, so that nobody takes all.
-MAX_TUNNELS_EACH = MAX_TUNNELS // 4
+#: Maximum number of tunnels per principal, so that one user cannot exhaust the controller's limit.
+MAX_TUNNELS_PER_CALLER = MAX_TUNNELS // 4
 
-#: Most tunnels of one principal to one node: half of what an agent takes. A browser opens six connections to a port.
-MAX_TUNNELS_EACH_TO_NODE = 8
+#: Maximum number of tunnels per principal and node: half of an agent's limit. A browser opens six connections per port.
+MAX_TUNNELS_PER_CALLER_AND_NODE = 8
 
-#: Interval in seconds at which an open tunnel is checked like a new one. So no way to lose a right is forgotten.
+#: Seconds between reauthorizations of an open tunnel. Polling catches every way in which access can be revoked.
 CHECK_INTERVAL_S = 0.25
 
-#: Longest name of a node, a port or a log, in characters. A log may be named by its path.
+#: Maximum length of a node, port or log name, in characters. A log name can be a file path.
 MAX_NAME_LENGTH = 256
 
 ID_BYTES = 16
 
-_NEXT_STEP = (
-    "the message names the hop; `souverixctl describe node` shows how the node is connected"
-)
+_NEXT_STEP = "check the node's connectivity with `souverixctl describe node`"
 
 
-class _Awaited(NamedTuple):
+class _PendingTunnel(NamedTuple):
     node: str
     next_hop: NextHop
     stream: asyncio.Future[ServedStream]
 
 
-class Tunnels(ServicePart):
-    """Serves `TunnelService`."""
+class TunnelService(ServicePart):
+    """Implements the TunnelService RPCs."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host.replica)
-        self._host, self._routes, self._id = host, Routes(host), host.config.controller.id
+        self._host, self._routes, self._id = host, TunnelRouter(host), host.config.controller.id
         self._attacher = Attacher(self._id, partial(tls_to_parent, host.replica), host.carry)
-        self._awaited: dict[bytes, _Awaited] = {}
+        self._awaited: dict[bytes, _PendingTunnel] = {}
         self._open = Counter[tuple[str, str]]()
         self._open_to_node = Counter[tuple[str, str, str]]()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
 
     def read_logs(self, requests: AsyncIterator[Any], caller: Caller) -> AsyncIterator[Any]:
-        """Serves a tunnel to a log."""
+        """Streams a node's log through a tunnel."""
         return self._serve_caller(requests, caller, "logs", tunnel_pb2.ReadLogsResponse)
 
     def forward_port(self, requests: AsyncIterator[Any], caller: Caller) -> AsyncIterator[Any]:
-        """Serves a tunnel to a port."""
+        """Forwards a connection to a node's local port through a tunnel."""
         return self._serve_caller(requests, caller, "port", tunnel_pb2.ForwardPortResponse)
 
     async def attach_tunnel(
         self, requests: AsyncIterator[tunnel_pb2.AttachTunnelRequest], caller: Caller
     ) -> AsyncGenerator[tunnel_pb2.AttachTunnelResponse, None]:
-        """Takes the call of the hop that was asked. Without TLS, the id is its only proof.
+        """Accepts the next hop's connection for a pending tunnel. Without TLS, the tunnel ID is its only credential.
 
-        Raises `ServiceError`, from a `TunnelError`, for any other call.
+        Raises `ServiceError` (converted from `TunnelError`) if the request does not match a pending tunnel.
         """
-        with _as_status():
-            first = await first_of(requests)
-            awaited = self._awaited.get(first.id)
+        with _convert_tunnel_errors():
+            first_request = await first_of(requests)
+            pending_tunnel = self._awaited.get(first_request.id)
             if (
-                awaited is None
-                or awaited.stream.done()
-                or awaited.node != first.node
+                pending_tunnel is None
+                or pending_tunnel.stream.done()
+                or pending_tunnel.node != first_request.node
                 or (
                     caller.issued_by
-                    and (caller.principal, caller.issued_by) != awaited.next_hop[:2]
+                    and (caller.principal, caller.issued_by) != pending_tunnel.next_hop[:2]
                 )
             ):
-                raise TunnelError("no such tunnel waits for this caller", StatusCode.NOT_FOUND)
-        lost = f"{self._id} has lost the connection of {awaited.next_hop.name}"
-        awaited.stream.set_result(below := ServedStream(requests, lost))
-        async with aclosing(below.responses(tunnel_pb2.AttachTunnelResponse)) as responses:
+                raise TunnelError(
+                    "no pending tunnel matches this ID and caller", StatusCode.NOT_FOUND
+                )
+        disconnect_message = f"{self._id} lost its connection to {pending_tunnel.next_hop.name}"
+        pending_tunnel.stream.set_result(downstream := ServedStream(requests, disconnect_message))
+        async with aclosing(downstream.responses(tunnel_pb2.AttachTunnelResponse)) as responses:
             async for response in responses:
                 yield response
 
     def requested(self, driver: SessionDriver, request: TunnelRequest) -> None:
-        """Attaches to a tunnel of the parent. A refusal needs a connection, too, and these are limited."""
+        """Handles a tunnel request from the parent by connecting back to it.
+
+        Invalid and excess requests are dropped silently, because sending a rejection would also use up a connection.
+        """
         peer = driver.session.peer
         is_valid = request.via[-1:] == [peer] and is_principal(request.principal)
         if driver.is_child or not is_valid or len(self._tasks) >= 2 * MAX_TUNNELS:
@@ -123,12 +126,12 @@ class Tunnels(ServicePart):
         addresses = list(
             dict.fromkeys((driver.address, *self._host.links.parent_addresses.current))
         )
-        work = partial(self._serve_parent, request, caller)
-        attaching = self._attacher.attach(addresses, request.node, request.id, work)
-        self._track(spawn(attaching, on_failure=None))
+        serve = partial(self._serve_parent, request, caller)
+        attachment = self._attacher.attach(addresses, request.node, request.id, serve)
+        self._track(spawn(attachment, on_failure=None))
 
     async def stop(self) -> None:
-        """Ends all tunnels, while their ends can still be audited."""
+        """Closes all tunnels while the audit log is still writable."""
         self._is_stopping = True
         await cancel_and_wait(*self._tasks)
 
@@ -139,12 +142,12 @@ class Tunnels(ServicePart):
         target: str,
         response: Callable[..., Any],
     ) -> AsyncGenerator[Any, None]:
-        with _as_status():
-            first = await first_of(requests)
-            reject_unknown_fields(first)
-            check_times(first)
+        with _convert_tunnel_errors():
+            first_request = await first_of(requests)
+            reject_unknown_fields(first_request)
+            check_times(first_request)
             self._replica.require_leader()
-            node = first.node.removeprefix("nodes/")
+            node = first_request.node.removeprefix("nodes/")
             request = TunnelRequest(
                 node=node,
                 domain=self._routes.domain_of(node),
@@ -153,108 +156,121 @@ class Tunnels(ServicePart):
                 groups=caller.groups,
                 justification=caller.justification,
                 client=caller.client,
-                **{target: getattr(first, target)},
+                **{target: getattr(first_request, target)},
             )
-            above = ServedStream(requests, CALLER_LEFT)
-            # A task of its own ends the tunnel also while the caller reads nothing.
-            task = asyncio.create_task(self._carry(request, caller, above))
+            upstream = ServedStream(requests, CALLER_DISCONNECTED)
+            # A separate task can close the tunnel even while the caller is not reading.
+            task = asyncio.create_task(self._carry(request, caller, upstream))
             self._track(task)
-            task.add_done_callback(lambda _: above.close())
+            task.add_done_callback(lambda _: upstream.close())
             try:
-                async for each in above.responses(response):
-                    yield each
+                async for message in upstream.responses(response):
+                    yield message
                 if task.cancelled():
-                    raise TunnelError(f"{self._id} stops")
+                    raise TunnelError(f"{self._id} is shutting down")
                 task.result()
             finally:
                 await cancel_and_wait(task)
 
-    async def _serve_parent(self, request: TunnelRequest, caller: Caller, above: Stream) -> None:
+    async def _serve_parent(self, request: TunnelRequest, caller: Caller, upstream: Stream) -> None:
         try:
-            await self._carry(request, caller, above)
+            await self._carry(request, caller, upstream)
         except AccessDenied as error:
-            await self._host.local_calls.note_refusal(method_for(request), caller, error)
+            await self._host.local_calls.note_refusal(get_tunnel_method(request), caller, error)
             raise TunnelError(f"at {self._id}: {error}", StatusCode.PERMISSION_DENIED) from error
 
-    async def _carry(self, request: TunnelRequest, caller: Caller, above: Stream) -> None:
-        """Runs one tunnel. Raises `AccessDenied` and `TunnelError`."""
+    async def _carry(self, request: TunnelRequest, caller: Caller, upstream: Stream) -> None:
+        """Authorizes, audits and relays one tunnel. Raises `AccessDenied` or `TunnelError`."""
         if max(map(len, (request.node, request.port, request.logs.component))) > MAX_NAME_LENGTH:
-            message = f"a name has more than {MAX_NAME_LENGTH} characters"
+            message = f"node, port and log names must be at most {MAX_NAME_LENGTH} characters"
             raise TunnelError(message, StatusCode.INVALID_ARGUMENT)
         next_hop, hop = self._routes.next_hop(request, caller), Hop()
-        who = (caller.principal, caller.issued_by)
-        if self._open.total() >= MAX_TUNNELS or self._open[who] >= MAX_TUNNELS_EACH:
-            message = f"{self._id} carries at most {MAX_TUNNELS} tunnels, {MAX_TUNNELS_EACH} of each caller: close one"
+        caller_key = (caller.principal, caller.issued_by)
+        if self._open.total() >= MAX_TUNNELS or self._open[caller_key] >= MAX_TUNNELS_PER_CALLER:
+            message = (
+                f"too many open tunnels on {self._id} (limit {MAX_TUNNELS} in total, {MAX_TUNNELS_PER_CALLER} "
+                "per caller); close a tunnel and retry"
+            )
             raise TunnelError(message, StatusCode.RESOURCE_EXHAUSTED)
-        # Only the node's controller sees the tunnels from all levels.
-        to_node = (*who, request.node)
-        if next_hop.link is not None and self._open_to_node[to_node] >= MAX_TUNNELS_EACH_TO_NODE:
-            message = f"{caller.principal} has {MAX_TUNNELS_EACH_TO_NODE} tunnels to {request.node} already: close one"
+        # The node's own controller enforces this limit, because only it sees all tunnels to the node.
+        node_key = (*caller_key, request.node)
+        if (
+            next_hop.link is not None
+            and self._open_to_node[node_key] >= MAX_TUNNELS_PER_CALLER_AND_NODE
+        ):
+            message = (
+                f"{caller.principal} has too many open tunnels to {request.node} (limit "
+                f"{MAX_TUNNELS_PER_CALLER_AND_NODE}); close a tunnel and retry"
+            )
             raise TunnelError(message, StatusCode.RESOURCE_EXHAUSTED)
-        # Entries do not travel down, so the node's controller writes its own.
+        # Audit entries are not replicated downstream, so the node's controller writes its own.
         is_audited = not caller.via or next_hop.link is not None
-        self._open[who] += 1
-        self._open_to_node[to_node] += 1
+        self._open[caller_key] += 1
+        self._open_to_node[node_key] += 1
         try:
             async with (
-                audited(self._replica, request, caller, hop, lambda: self._is_stopping)
+                audit_tunnel(self._replica, request, caller, hop, lambda: self._is_stopping)
                 if is_audited
                 else nullcontext()
             ):
                 await first_done(
-                    self._pass_on(request, caller, next_hop, partial(hop.run, above)),
+                    self._pass_on(request, caller, next_hop, partial(hop.run, upstream)),
                     self._keep_checking(request, caller, next_hop),
                 )
         finally:
-            self._open -= Counter([who])
-            self._open_to_node -= Counter([to_node])
+            self._open -= Counter([caller_key])
+            self._open_to_node -= Counter([node_key])
 
     def _check(self, request: TunnelRequest, caller: Caller, next_hop: NextHop) -> None:
         if self._routes.next_hop(request, caller) != next_hop:
-            raise TunnelError(f"the link from {self._id} towards {request.node} has ended")
+            raise TunnelError(f"the link from {self._id} towards {request.node} was closed")
 
-    async def _keep_checking(self, request: TunnelRequest, caller: Caller, to: NextHop) -> None:
+    async def _keep_checking(
+        self, request: TunnelRequest, caller: Caller, next_hop: NextHop
+    ) -> None:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            self._check(request, caller, to)
+            self._check(request, caller, next_hop)
 
     async def _pass_on(
         self,
         request: TunnelRequest,
         caller: Caller,
-        to: NextHop,
+        next_hop: NextHop,
         run: Callable[[ServedStream], Coroutine[Any, Any, None]],
     ) -> None:
-        self._check(request, caller, to)  # The audit entry has taken time.
-        id, attached = secrets.token_bytes(ID_BYTES), asyncio.Future[ServedStream]()
-        self._awaited[id] = _Awaited(request.node, to, attached)
+        self._check(
+            request, caller, next_hop
+        )  # Check again, because writing the audit entry took time.
+        tunnel_id, attached = secrets.token_bytes(ID_BYTES), asyncio.Future[ServedStream]()
+        self._awaited[tunnel_id] = _PendingTunnel(request.node, next_hop, attached)
         try:
-            self._ask(to, request, id)
+            self._ask(next_hop, request, tunnel_id)
             await asyncio.wait([attached], timeout=STALL_TIMEOUT_S)
             if not attached.done():
                 raise TunnelError(
-                    f"{to.name} has not connected to {self._id} within {STALL_TIMEOUT_S:g} s: see its log"
+                    f"{next_hop.name} did not connect to {self._id} within {STALL_TIMEOUT_S:g}s; check its log"
                 )
             await run(attached.result())
         finally:
-            del self._awaited[id]
+            del self._awaited[tunnel_id]
             if attached.done():
                 attached.result().close()
-            if to.link is not None and to.link.relay:
-                to.link.send(nodelink_pb2.ConnectResponse(tunnel=TunnelRequest(id=id)))
+            if next_hop.link is not None and next_hop.link.relay:
+                next_hop.link.send(nodelink_pb2.ConnectResponse(tunnel=TunnelRequest(id=tunnel_id)))
 
-    def _ask(self, to: NextHop, request: TunnelRequest, id: bytes) -> None:
-        onward = TunnelRequest()
-        onward.CopyFrom(request)
-        onward.id = id
-        onward.role_checked |= self._replica.authorizer.enforced
-        if to.link is None:
-            onward.via.append(self._id)
-            self._host.links.children[to.name].send(sync_pb2.Frame(tunnel=onward))
+    def _ask(self, next_hop: NextHop, request: TunnelRequest, id: bytes) -> None:
+        forwarded_request = TunnelRequest()
+        forwarded_request.CopyFrom(request)
+        forwarded_request.id = id
+        forwarded_request.role_checked |= self._replica.authorizer.enforced
+        if next_hop.link is None:
+            forwarded_request.via.append(self._id)
+            self._host.links.children[next_hop.name].send(sync_pb2.Frame(tunnel=forwarded_request))
             return
         for field in ("issued_by", "groups", "via", "domain", "justification", "client"):
-            onward.ClearField(field)
-        to.link.send(nodelink_pb2.ConnectResponse(tunnel=onward))
+            forwarded_request.ClearField(field)
+        next_hop.link.send(nodelink_pb2.ConnectResponse(tunnel=forwarded_request))
 
     def _track(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
@@ -262,7 +278,7 @@ class Tunnels(ServicePart):
 
 
 @contextmanager
-def _as_status() -> Iterator[None]:
+def _convert_tunnel_errors() -> Iterator[None]:
     try:
         yield
     except TunnelError as error:

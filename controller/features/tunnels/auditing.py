@@ -1,4 +1,4 @@
-"""The two audit entries of a tunnel."""
+"""Writes audit entries when a tunnel opens and closes."""
 
 from __future__ import annotations
 
@@ -23,35 +23,46 @@ from souverix.v1.tunnel_pb2 import ForwardPortRequest, ReadLogsRequest, TunnelRe
 
 _log = logging.getLogger(__name__)
 
-CALLER_LEFT = "the caller has left"
+CALLER_DISCONNECTED = "the caller disconnected"
 
 
 @asynccontextmanager
-async def audited(
+async def audit_tunnel(
     replica: Replica,
     request: TunnelRequest,
     caller: Caller,
     hop: Hop,
     is_stopping: Callable[[], bool],
 ) -> AsyncIterator[None]:
-    """Audits the begin and the end of the block. Raises `TunnelError` if the begin cannot be audited."""
-    call: Any = ForwardPortRequest()
+    """Writes an audit entry before the block runs, and another with the duration and outcome when it exits.
+
+    Args:
+        replica: The replica that writes the entries.
+        request: The tunnel request.
+        caller: The caller who opened the tunnel.
+        hop: The local tunnel hop, which counts the transferred bytes.
+        is_stopping: Returns whether the controller is shutting down, to distinguish a shutdown from a disconnect.
+
+    Raises:
+        TunnelError: If an audit entry cannot be written.
+    """
+    rpc_request: Any = ForwardPortRequest()
     details = {"port": request.port}
     if request.HasField("logs"):
-        call, details = ReadLogsRequest(), {"log": request.logs.component}
+        rpc_request, details = ReadLogsRequest(), {"log": request.logs.component}
     details["tunnel"] = secrets.token_hex(4)
 
     async def write(reason: str, message: str) -> None:
-        where = {"resource": f"nodes/{request.node}", "domain": request.domain}
+        target = {"resource": f"nodes/{request.node}", "domain": request.domain}
         try:
             await audit_call(
                 replica,
                 caller,
-                call,
+                rpc_request,
                 reason=reason,
                 message=message,
                 details=details,
-                **where,
+                **target,
             )
         except (JournalError, LogError, FederationError) as error:
             _log.error(
@@ -67,23 +78,31 @@ async def audited(
                 f"{replica.config.controller.id} cannot audit the tunnel: {error}"
             ) from error
 
-    began_s, end = time.monotonic(), "an internal error"
+    start_s, outcome = time.monotonic(), "internal error"
     try:
-        await write("TUNNEL_BEGAN", request.port or request.logs.component or "own log")
+        await write("TUNNEL_BEGAN", request.port or request.logs.component or "agent log")
         yield
-        end = "complete"
+        outcome = "complete"
     except (TunnelError, AccessDenied) as error:
-        end = str(error)
+        outcome = str(error)
         raise
     except asyncio.CancelledError:
-        left = f"{caller.via[-1]} has closed it, or is lost" if caller.via else CALLER_LEFT
-        end = f"{replica.config.controller.id} stops" if is_stopping() else left
+        disconnect_reason = (
+            f"{caller.via[-1]} closed the tunnel or disconnected"
+            if caller.via
+            else CALLER_DISCONNECTED
+        )
+        outcome = (
+            f"{replica.config.controller.id} is shutting down"
+            if is_stopping()
+            else disconnect_reason
+        )
         raise
     finally:
-        details["duration_s"] = f"{time.monotonic() - began_s:.3f}"
+        details["duration_s"] = f"{time.monotonic() - start_s:.3f}"
         details["to_node_bytes"] = str(hop.to_node_bytes)
         details["from_node_bytes"] = str(hop.from_node_bytes)
-        sizes = f"{hop.to_node_bytes} bytes to the node, {hop.from_node_bytes} from it"
+        sizes = f"{hop.to_node_bytes} bytes sent to the node, {hop.from_node_bytes} received"
         await run_uninterrupted(
-            write("TUNNEL_ENDED", f"after {details['duration_s']} s, {sizes}: {end}")
+            write("TUNNEL_ENDED", f"closed after {details['duration_s']} s, {sizes}: {outcome}")
         )

@@ -1,4 +1,4 @@
-"""Whether a tunnel is allowed now, and where it goes next. Each controller on its way decides that itself."""
+"""Authorizes tunnels and selects their next hop. Every controller on the route does so independently."""
 
 from __future__ import annotations
 
@@ -20,81 +20,98 @@ from souverix.v1.tunnel_pb2 import TunnelRequest
 
 
 class NextHop(NamedTuple):
-    """Who must attach: the principal, and the domain that has issued its certificate."""
+    """The controller, relay or node that must attach to a tunnel, identified by its principal and issuing domain."""
 
     principal: str
     issued_by: str
-    #: The node's link. None: the next hop is a controller.
+    #: The node's link, or None if the next hop is a controller.
     link: Link | None = None
 
     @property
     def name(self) -> str:
-        """Its id."""
+        """The ID of the controller, relay or node."""
         return self.principal.partition(":")[2]
 
 
-def method_for(request: TunnelRequest) -> str:
-    """Returns the full name of the method with which a tunnel was opened."""
+def get_tunnel_method(request: TunnelRequest) -> str:
+    """Returns the full name of the RPC method that opened a tunnel."""
     return f"/souverix.v1.TunnelService/{'ReadLogs' if request.HasField('logs') else 'ForwardPort'}"
 
 
-class Routes:
-    """The ways from one controller to nodes."""
+class TunnelRouter:
+    """Routes tunnels from this controller towards nodes."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._state = host, host.replica.state
         self._own = host.config.controller
 
     def domain_of(self, node: str) -> str:
-        """Returns the domain in which a node lives, or `UNKNOWN_DOMAIN`."""
+        """Returns a node's domain, or `UNKNOWN_DOMAIN` if the node does not exist."""
         home = find_node_home(self._state, f"nodes/{node}")
         if home is None or not exists(self._state, home.domain, f"nodes/{node}"):
             return UNKNOWN_DOMAIN
         return home.domain
 
     def next_hop(self, request: TunnelRequest, caller: Caller) -> NextHop:
-        """Returns where a tunnel goes. Raises `AccessDenied` and `TunnelError`."""
+        """Authorizes a tunnel and returns its next hop. Raises `AccessDenied` or `TunnelError`."""
         try:
             return self._next_hop(request, caller)
         except AccessDenied as error:
-            error.metadata["subject"] = f"nodes/{request.node}"  # For the refusal's audit entry.
+            # Used in the audit entry for the denial.
+            error.metadata["subject"] = f"nodes/{request.node}"
             raise
 
     def _next_hop(self, request: TunnelRequest, caller: Caller) -> NextHop:
         authorizer, table = self._host.replica.authorizer, self._state.authority
-        node, domain, method = request.node, request.domain, method_for(request)
+        node, domain, method = request.node, request.domain, get_tunnel_method(request)
         authorizer.check_domain(method, caller, domain)
         if not table.is_within(domain, self._own.domain):
-            message = f"{self._own.id} knows no node {node} in its domain or below"
+            message = f"node {node} not found in the subtree of {self._own.id}"
             raise TunnelError(message, StatusCode.NOT_FOUND)
         if self.domain_of(node) != domain:
-            raise TunnelError(f"at {self._own.id}, {node} is not a node of {domain} now")
+            raise TunnelError(f"node {node} is not in domain {domain} according to {self._own.id}")
         self._check_data_policy(request, caller)
         if delivering_controller(table, domain) == self._own.id:
             return self._to_node(request)
-        above = [delivering_controller(table, each) for each in table.path_of(domain) or ()]
-        below = (each for each in above[above.index(self._own.id) :] if each != self._own.id)
-        return self._to_child(next(below) or "", node)
+        route = [delivering_controller(table, ancestor) for ancestor in table.path_of(domain) or ()]
+        downstream = (
+            controller
+            for controller in route[route.index(self._own.id) :]
+            if controller != self._own.id
+        )
+        return self._to_child(next(downstream) or "", node)
 
     def _check_data_policy(self, request: TunnelRequest, caller: Caller) -> None:
-        """Logs are kept like collected ones, which are blobs. A port can carry any kind of data."""
-        passed = [self._state.authority.domain_served_by(each) or "" for each in caller.via]
+        """Raises `DataRestricted` if a data policy forbids the tunnel.
+
+        Streamed logs are restricted like collected logs, which are blobs. A port can carry both blobs and payloads.
+        """
+        transit_domains = [
+            self._state.authority.domain_served_by(controller) or "" for controller in caller.via
+        ]
         for kind in (BLOBS,) if request.HasField("logs") else (BLOBS, PAYLOADS):
-            for reader in (self._own.domain, caller.issued_by or self._own.domain, *passed):
-                if keeper := restricting_domain(self._state, kind, request.domain, reader):
+            for reader_domain in (
+                self._own.domain,
+                caller.issued_by or self._own.domain,
+                *transit_domains,
+            ):
+                if restricted_by := restricting_domain(
+                    self._state, kind, request.domain, reader_domain
+                ):
                     raise DataRestricted(
-                        f"the data of {request.node} is kept in {keeper} by its data policy: ask the controller of "
-                        f"{keeper}, with a certificate or token of that domain",
+                        f"data from {request.node} is restricted to {restricted_by} by its data policy; "
+                        f"connect to the controller of {restricted_by} with a certificate or token issued by "
+                        "that domain",
                         principal=caller.principal,
-                        domain=keeper,
+                        domain=restricted_by,
                     )
 
     def _to_child(self, child: str, node: str) -> NextHop:
         driver = self._host.links.children.get(child)
         if driver is None or driver.closed or driver.session.peer_hello.sync_interval_ms:
             raise TunnelError(
-                f"{self._own.id} has no standing link to {child}, on the way to {node}: it is cut off, syncs "
-                f"only at times, or is air-gapped; ask {child} itself"
+                f"cannot reach {node}: {self._own.id} has no continuous link to {child}, which is "
+                f"disconnected, air-gapped or syncs on a schedule; connect to {child} directly"
             )
         return NextHop(f"controller:{child}", driver.session.peer_domain)
 
@@ -103,13 +120,18 @@ class Routes:
         if link is None or not link.is_open:
             raise TunnelError(f"{node} is not connected to {self._own.id}")
         if link.connect_interval_s:
-            raise TunnelError(f"{node} connects to {self._own.id} only at intervals")
+            raise TunnelError(
+                f"cannot open a tunnel: {node} connects to {self._own.id} only at intervals"
+            )
         if not link.supports_tunnels:
             raise TunnelError(
                 f"the agent of {node} does not accept tunnels", StatusCode.FAILED_PRECONDITION
             )
         if request.HasField("port") and is_isolated(self._state, request.domain, node):
-            message = f"{node} is quarantined or otherwise isolated at {self._own.id}: only its logs can be read"
+            message = (
+                f"{node} is quarantined or otherwise isolated at {self._own.id}, so port forwarding is "
+                "disabled; only its logs can be read"
+            )
             raise TunnelError(message, StatusCode.FAILED_PRECONDITION)
         owner = link.certificate_owner
         principal, issued_by = (owner.principal, owner.domain) if owner else (f"node:{node}", "")

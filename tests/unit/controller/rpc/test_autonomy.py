@@ -13,7 +13,7 @@ import pytest
 
 from controller.app import FEATURES
 from controller.auth.authorizer import is_always_visible
-from controller.features.peers.site import site_of
+from controller.features.peers.site import describe_site
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -219,7 +219,7 @@ async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
 
 async def test_a_site_tells_what_it_may_decide_now(pair: Pair) -> None:
     await pair.declare(POLICIES)
-    told = site_of(pair.here.replica, is_always_visible).autonomy
+    told = describe_site(pair.here.replica, is_always_visible).autonomy
     assert (told.can_modify_policies, told.can_deploy_versions) == (True, False)
 
 

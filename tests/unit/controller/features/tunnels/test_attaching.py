@@ -12,7 +12,7 @@ import pytest
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
-from controller.features.tunnels.api import MAX_TUNNELS_EACH, Tunnels
+from controller.features.tunnels.api import MAX_TUNNELS_PER_CALLER, TunnelService
 from souverix.v1 import node_pb2, tunnel_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import PlayedChild, tree_in
@@ -68,7 +68,9 @@ async def test_only_the_child_that_was_asked_attaches_and_only_once(top: Control
             yield tunnel_pb2.AttachTunnelRequest(node=node, id=id)
 
         caller = Caller(f"controller:{name}", "", issued_by=of)
-        async with aclosing(top.host.get(Tunnels).attach_tunnel(requests(), caller)) as responses:
+        async with aclosing(
+            top.host.get(TunnelService).attach_tunnel(requests(), caller)
+        ) as responses:
             await anext(responses)
 
     for wrong in (attach("other"), attach(of="other"), attach(node="n2"), attach(id=bytes(16))):
@@ -85,7 +87,7 @@ async def test_one_caller_has_a_limited_number_and_they_end_when_the_node_moves(
     top: Controller,
 ) -> None:
     child, calls = await linked(top), []
-    for _ in range(MAX_TUNNELS_EACH):
+    for _ in range(MAX_TUNNELS_PER_CALLER):
         calls.append(await open_tunnel(top))
         await child.receive("tunnel")
     with pytest.raises(grpc.aio.AioRpcError, match="close one"):
