@@ -1,5 +1,5 @@
-# Targets for developers: `make help` lists them.
-# Each target installs what it needs into .venv/ and .tools/. Nothing is installed system-wide.
+# Development targets. Run `make help` to list them.
+# Targets install their dependencies into .venv/ and .tools/. Nothing is installed system-wide.
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 BIN := .venv/bin
@@ -7,11 +7,12 @@ export PATH := $(CURDIR)/.tools/bin:$(PATH)
 # Tests start hundreds of processes. Without cached bytecode, each start would take twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Includes directories, because they change when a file is deleted. `proto` itself is left out: it is a target.
+# Directories are included so that deleting a file triggers a rebuild. `proto` itself is excluded, because it is also a
+# target name.
 PROTOS := $(shell find proto -mindepth 1 -type d -o -name '*.proto')
 SOURCES := controller federation souverix tools tests client/examples hatch_build.py
 
-# venv writes this file last, so an environment whose creation was interrupted does not have it.
+# venv writes this file last, so it is missing if creating the environment was interrupted.
 VENV := $(BIN)/activate
 RUNNABLE := .venv/.runnable
 INSTALLED := .venv/.installed
@@ -58,7 +59,7 @@ $(INSTALLED): pyproject.toml requirements.lock | $(VENV)
 	$(UV_INSTALL) -e . -r pyproject.toml --all-extras --group dev
 	touch $@
 
-# Only what the programs need. Python compiles the few modules that they import.
+# Installs only the runtime dependencies, and imports the entry points once to cache their bytecode.
 $(RUNNABLE): pyproject.toml requirements.lock hatch_build.py $(PROTOS) | $(VENV)
 	@echo "Installing Souverix into .venv ..."
 	@$(UV_INSTALL) -e '.[console]' --reinstall-package souverix-control-plane
@@ -137,7 +138,7 @@ lock: | $(VENV) ## update requirements.lock after a change to pyproject.toml; UP
 packages: setup ## build the Debian packages, and the agent also for arm64 and as RPMs, into build/packages
 	$(BIN)/python -m tools.packages
 
-# Podman's own format knows no health checks.
+# Use the Docker image format, because Podman's default OCI format does not support HEALTHCHECK.
 image: setup ## build the container image souverix: make image ENGINE=podman BASE=debian:bookworm-slim
 	$(BIN)/python -m tools.packages --native
 	BUILDAH_FORMAT=docker $(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag souverix build/packages

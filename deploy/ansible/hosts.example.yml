@@ -1,5 +1,5 @@
-# Ten hosts: three replicas of the region's controller, and seven nodes. The controllers' hosts can be nodes, too.
-# One controller is enough to begin with. Use one or three of them, because etcd needs a majority.
+# An example inventory with three controller replicas and seven nodes. A controller host can also be a node.
+# You can start with a single controller host. For high availability, use three, because etcd needs a quorum.
 souverix_controllers:
   hosts:
     control-[1:3].example.net:

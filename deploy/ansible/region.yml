@@ -1,4 +1,5 @@
-# Takes empty hosts to a running region: ansible-playbook -i hosts.yml region.yml (docs/deploy/automation.md)
+# Installs a region on fresh hosts. See docs/deploy/automation.md.
+#   ansible-playbook -i hosts.yml region.yml
 - name: Set up a region
   hosts: souverix_controllers:souverix_nodes
   become: true

@@ -1,4 +1,5 @@
-# A region with two replicas, three members of etcd and a console, below a small root controller: docs/deploy/automation.md.
+# Runs a root controller, and a region with two replicas, a three-member etcd cluster and a console. See
+# docs/deploy/automation.md.
 #   docker compose up --detach --wait
 
 name: souverix
@@ -10,7 +11,7 @@ x-container: &container
   security_opt: [no-new-privileges]
   tmpfs: [/tmp]
   restart: unless-stopped
-  # A controller hands over the leadership, and ends calls and sessions.
+  # Gives a controller time to transfer leadership and drain RPCs and sessions.
   stop_grace_period: 20s
 
 x-ready: &ready
@@ -63,7 +64,7 @@ x-etcd: &etcd
     ETCDCTL_KEY: /etc/souverix/tls.key
 
 services:
-  # Makes all keys, certificates and configurations at the first start.
+  # Generates all keys, certificates and configuration files on the first start.
   setup:
     image: ${SOUVERIX_IMAGE:-souverix}
     command: [sh, /setup.sh]
@@ -140,7 +141,7 @@ services:
     ports: ["${SOUVERIX_LISTEN:-127.0.0.1}:7410:7400", "${SOUVERIX_LISTEN:-127.0.0.1}:7454:7444"]
     volumes: [*region-config, *etcd-tls, "region-a:/var/lib/souverix"]
 
-  # It has no certificate of the federation: it acts for those who have signed in.
+  # The console has no client certificate of its own. It acts on behalf of signed-in users.
   console:
     <<: *container
     depends_on: *after-setup
@@ -151,7 +152,7 @@ services:
     ports: ["127.0.0.1:8443:8443"]
     volumes: ["console-config:/etc/souverix:ro"]
 
-  # Prints the address at which the operator enters the console: docker compose run --rm login
+  # Prints a console sign-in URL for the operator: docker compose run --rm login
   login:
     <<: *container
     profiles: [login]

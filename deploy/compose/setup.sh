@@ -1,11 +1,11 @@
 #!/bin/sh
-# Makes the keys, certificates and configurations of compose.yaml, once, each service's in a volume of its own. A real
-# federation keeps its root keys offline instead: docs/security/certificates.md.
+# Generates the keys, certificates and configuration files for compose.yaml, with a separate volume for each service.
+# The root keys are discarded. In production, store them offline instead: see docs/security/certificates.md.
 set -eu
 umask 077
 cd /config
 
-# The console gets its own key, and only what is public of the region.
+# The console gets its own TLS key, but none of the region's private keys.
 separate_console() {
     mkdir -p console/operator
     cp region-a/operator/roots.pem console/operator
@@ -19,10 +19,10 @@ if [ -e region-a/console.toml ]; then
     separate_console
     exit
 fi
-# What an interrupted start has left.
+# Clean up after an interrupted run.
 rm -rf global/* region-a/* etcd/* root root.key passphrase
 
-# Certificates: a root, and an authority for each domain, which renews the certificates of its controller.
+# Create a root CA, and one CA per domain that renews the domain's controller certificates.
 echo "only for this start" > passphrase
 souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase --out root
 souverixctl pki issue-ca global --ca-dir root --passphrase-file passphrase --out global/ca
@@ -32,17 +32,17 @@ souverixctl pki issue controller region-a-control --ca-dir region-a/ca --out reg
 souverixctl pki issue controller region-a-control --ca-dir region-a/ca --out region-a/tls-2
 souverixctl pki issue user operator --ca-dir region-a/ca --lifetime 365d --out region-a/operator
 
-# etcd has an authority of its own, because it accepts every certificate of its authority.
+# etcd gets a dedicated CA, because any certificate from its CA has full access.
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 3650 -subj /CN=etcd \
     -keyout etcd-ca.key -out etcd/ca.crt
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 3650 -subj /CN=etcd \
     -CA etcd/ca.crt -CAkey etcd-ca.key -addext subjectAltName=DNS:etcd-1,DNS:etcd-2,DNS:etcd-3,IP:127.0.0.1 \
     -addext basicConstraints=critical,CA:FALSE -keyout etcd/tls.key -out etcd/tls.crt
-# For browsers, which do not know it and warn.
+# The console certificate is self-signed, so browsers will show a warning.
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 365 -subj /CN=localhost \
     -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout region-a/console.key -out region-a/console.crt
 
-# Signing keys, and the beginning of the federation.
+# Create the signing keys and the federation's genesis record.
 souverix-controller keygen --out root.key
 souverix-controller keygen --out global/signing-key.pem
 souverix-controller keygen --out region-a/signing-key.pem > global/region-a.pub
@@ -123,6 +123,6 @@ ca = "/etc/souverix/operator/roots.pem"
 server_name = "region-a.global.fleet.example"
 EOF
 chown -R souverix: global region-a etcd
-# A setup that was interrupted before this begins anew.
+# This rename marks the setup as complete. If the script is interrupted earlier, the next run starts over.
 mv region-a/new-console.toml region-a/console.toml
 separate_console

@@ -1,9 +1,8 @@
-# Alerting rules for Prometheus, for all controllers of a federation. docs/operate/monitoring.md explains how to use them.
+# Prometheus alerting rules for all controllers in a federation. See docs/operate/monitoring.md.
 #
-# Several controllers know the same problem, and each of them has several replicas. So most rules take the highest value
-# that any of them reports.
+# Several controllers and replicas can report the same problem, so most rules aggregate with `max` to avoid duplicates.
 #
-# The rules work whether Prometheus scrapes the replicas directly, or an OpenTelemetry Collector (with `honor_labels`).
+# The rules work whether Prometheus scrapes the replicas directly or an OpenTelemetry Collector (with `honor_labels`).
 groups:
   - name: souverix
     rules:

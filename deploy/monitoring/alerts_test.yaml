@@ -1,4 +1,4 @@
-# When the rules alert, and when they do not: promtool test rules alerts_test.yaml
+# Unit tests for the alerting rules. Run them with: promtool test rules alerts_test.yaml
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
@@ -31,7 +31,7 @@ tests:
       - eval_time: 20m
         alertname: SouverixControllerDown
         exp_alerts: []
-      # The standby has taken over only after some minutes.
+      # The standby takes several minutes to become the leader.
       - eval_time: 10m
         alertname: SouverixNoLeader
         exp_alerts:
@@ -66,7 +66,7 @@ tests:
             exp_annotations:
               summary: A controller has another history than its peers (stream-quarantined)
               description: "See what it is: souverixctl get attention --kind stream-quarantined"
-  # A peer that syncs once an hour is behind as planned, until its sync is overdue.
+  # A peer that syncs hourly raises no lag alert until its sync is overdue.
   - interval: 1m
     input_series:
       - series: 'souverix_sync_debt_seconds{instance="r1", souverix_peer="region-a-control"}'
@@ -84,7 +84,7 @@ tests:
             exp_annotations:
               summary: region-a-control is 1h 20m 0s behind
               description: "See what waits: souverixctl get peers"
-  # The only replica of the root is down for two days, and then taken out of the targets.
+  # The root's only replica is down for two days, and is then removed from the scrape targets.
   - interval: 1m
     input_series:
       - series: 'up{job="souverix", instance="hq"}'
@@ -105,7 +105,7 @@ tests:
       - eval_time: 49h
         alertname: SouverixControllerDown
         exp_alerts: []
-  # A region that catches up with its parent pages nobody. A controller that stays in recovery mode does.
+  # A brief recovery raises no alert, but staying in recovery mode does.
   - interval: 1m
     input_series:
       - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="recovery-mode"}'
@@ -161,7 +161,7 @@ tests:
           - {labels: '{alertname="SouverixReplicaDown"}', value: 1}
           - {labels: '{alertname="SouverixEtcdMemberDown"}', value: 1}
       - {expr: ALERTS, eval_time: 15m, exp_samples: []}
-  # A restore that went well raises no alert. Later, a copy of the controller sets its log back again and again.
+  # A successful restore raises no alert. Later, a duplicate controller causes repeated log rollbacks.
   - interval: 1m
     input_series:
       - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="log-rolled-back", souverix_attention_severity="low"}'

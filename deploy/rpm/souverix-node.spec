@@ -1,7 +1,7 @@
-# The agent for Red Hat's systems. deploy/debian declares what it contains: tools/packages/rpm.py puts those files into
-# the directory `contents`.
+# The agent package for RHEL-compatible systems. Its contents are defined in deploy/debian, and tools/packages/rpm.py
+# copies them to the `contents` directory.
 
-# The files are stripped and compiled already.
+# The files are already stripped and byte-compiled.
 %global __os_install_post %{nil}
 %global debug_package %{nil}
 %global _build_id_links none
@@ -13,7 +13,7 @@ Version: %{version}
 Release: 1
 Summary: Agent of a node in a Souverix fleet
 License: LicenseRef-All-rights-reserved
-# The libraries in this package are not for other packages.
+# The bundled libraries are private to this package.
 AutoReqProv: no
 # souverix-enroll.service needs OnSuccess=.
 Requires: ca-certificates, glibc >= 2.28, libgcc, libstdc++, systemd >= 249, tzdata
@@ -37,7 +37,7 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
 fi
 
 %postun
-# An upgrade does not restart souverix-updates, because it may be what installs this package.
+# Do not restart souverix-updates on upgrade, because it may be installing this package.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
     [ "$1" = 0 ] || systemctl try-restart souverix-node souverix-relay || :

@@ -67,7 +67,7 @@ def test_status_warns_of_a_misspelled_component(fleet: Fleet) -> None:
     fleet.advance(seconds=30)
 
     for text in (fleet.root.ctl("rollout status global/sip").err, console_page(fleet, PAGE).text):
-        assert re.findall(r"selected node reports the component (\w+)", text) == ["spi"]
+        assert re.findall(r"selected node reports component (\w+)", text) == ["spi"]
 
 
 def test_a_job_is_controlled_separately_from_a_policy_of_the_same_name(fleet: Fleet) -> None:

@@ -224,7 +224,7 @@ def test_an_export_with_an_undeclared_component_in_its_order_applies(fleet: Flee
     ctl("rollout undo global/sip --yes")
     ctl("export", export)
     ctl("delete policy global/sip --yes")
-    assert "warning: componentOrder names db," in ctl("apply --yes -f", export).out
+    assert "warning: componentOrder lists db," in ctl("apply --yes -f", export).out
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
@@ -317,7 +317,7 @@ def test_a_zone_applies_on_failure_without_its_master_of_record(fleet: Fleet) ->
     repository.commit({"expires": 600}, strategy=STRATEGY | {"nodeTimeout": "15s"})
     repository.apply()
     fleet.advance(seconds=SOAK_TIME_S - 2)
-    assert "wave 2 is not open" in root.ctl("get drift n2").out
+    assert "wave 2 has not started" in root.ctl("get drift n2").out
 
     fleet.partition(zone)
     canary.stop()
@@ -354,7 +354,7 @@ def test_diff_warns_that_removing_the_strategy_releases_an_aborted_revision(
     repository.fleet.advance(seconds=2 * SOAK_TIME_S)
     repository.commit({"expires": 300}, strategy=None)
     plan = repository.diff()
-    assert "has not passed its waves" in plan
+    assert "has not finished rolling out" in plan
     assert "2 nodes at once" in plan
 
 
@@ -458,7 +458,7 @@ def test_a_plan_names_the_changes_that_it_ignores(fleet: Fleet) -> None:
 def test_a_mistyped_component_is_reported_without_a_strategy(fleet: Fleet) -> None:
     fleet.advance(seconds=3)
     created = fleet.root.ctl("create policy global/sip --version spi=2.0")
-    assert "no selected node has the component spi" in created.err
+    assert "component spi is not installed on any selected node" in created.err
 
 
 @pytest.mark.usefixtures("nodes")

@@ -104,8 +104,8 @@ def test_a_version_without_content_is_warned_of_and_explained(site: Site) -> Non
     site.offer("2.0")
     site.await_reports()
     plan = ("create", "policy", f"{site.domain}/typo", "--dry-run", "--version")
-    assert "has no artifact" not in site.ctl(*plan, "2.0").out
-    assert "app 2.0.0 has no artifact" in site.ctl(*plan, "2.0.0").out
+    assert "no artifact" not in site.ctl(*plan, "2.0").out
+    assert "no artifact is registered for app 2.0.0" in site.ctl(*plan, "2.0.0").out
 
     rollout = site.roll_out("typo", "--version", "app=2.0.0")
     wait_until(lambda: "there is no archive" in rollout.do("status"), "the node's reason")

@@ -23,9 +23,9 @@ class LatestReport(NamedTuple):
 
     def component(self, name: str) -> node_pb2.ComponentState | None:
         """Returns the reported state of a component, or None."""
-        for each in self.actual.components:
-            if each.name == name:
-                return each
+        for state in self.actual.components:
+            if state.name == name:
+                return state
         return None
 
     def state_of(self, name: str) -> node_pb2.ComponentState:

@@ -1,4 +1,4 @@
-# What the interconnects of a domain must keep to. It applies to the nodes with the tag "interconnect".
+# Compliance limits for all nodes in a domain that have the tag "interconnect".
 spec:
   displayName: Interconnects
   tags: [interconnect]

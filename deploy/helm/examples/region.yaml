@@ -1,4 +1,4 @@
-# A region: two replicas, three members of etcd, backups, metrics, and a console where people sign in.
+# A region with two replicas, a three-member etcd cluster, backups, metrics, and a console with OIDC sign-in.
 
 controller:
   keySecret: region-a-keys

@@ -1,4 +1,4 @@
-# The controller of the root domain, with an etcd of your own. Its certificates are made elsewhere.
+# A root controller with an external etcd cluster and externally managed certificates.
 
 controller:
   keySecret: global-keys            # also has genesis.bin

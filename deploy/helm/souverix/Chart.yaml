@@ -4,5 +4,4 @@ description: One controller of a Souverix federation, with its replicas, etcd an
 type: application
 version: 0.1.0
 appVersion: 0.1.0
-# Probes by gRPC.
 kubeVersion: ">=1.27.0-0"

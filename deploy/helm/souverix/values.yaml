@@ -1,4 +1,4 @@
-# One controller of a federation. docs/deploy/automation.md shows how to make the Secrets, and complete examples.
+# Values for one Souverix controller. See docs/deploy/automation.md for how to create the Secrets, and for examples.
 
 image:
   repository: souverix
@@ -9,7 +9,7 @@ image:
 controller:
   replicas: 2                      # one is the leader, the others take over when it fails
   keySecret: ""                    # required: a Secret with signing-key.pem, and genesis.bin at the root
-  # One of these two Secrets is required:
+  # Set exactly one of these two Secrets:
   caSecret: ""              # ca-key.pem, ca.pem and roots.pem: the controller makes and renews all certificates
   tlsSecret: ""                    # identity.pem and roots.pem: you renew them
   serverName: ""                   # required: name in its certificate, such as region-a.global.fleet.example
@@ -17,7 +17,7 @@ controller:
   webhookSecret: ""                # a key for each webhook; its secret_file is /etc/souverix/webhooks/KEY
   s3Secret: ""                     # AWS_ACCESS_KEY_ID and the other variables for history.copies
 
-  # The settings of docs/reference/settings.md. The chart sets addresses, directories and the files of the Secrets.
+  # Controller configuration; see docs/reference/settings.md. The chart sets listen addresses and file paths.
   settings:
     controller:
       id: ""                       # required, such as region-a-control
@@ -63,7 +63,7 @@ controller:
   podAnnotations: {}
   extraEnv: []
 
-# Three members, unless you name your own etcd here, or set controller.settings.log.kind to sqlite.
+# The chart deploys a three-member etcd cluster, unless `endpoints` is set or controller.settings.log.kind is sqlite.
 etcd:
   endpoints: []                    # of your own etcd, such as etcd-1.example:2379
   tlsSecret: ""                    # ca.crt, tls.crt and tls.key; default: Helm makes them when it installs the chart
@@ -81,7 +81,7 @@ console:
   enabled: false
   tlsSecret: ""                    # tls.crt and tls.key, for browsers
   signInSecret: ""                 # client-secret of the OpenID provider, if there is one
-  # The settings of docs/reference/settings.md#shared-console. The chart sets the rest.
+  # Console configuration; see docs/reference/settings.md#shared-console. The chart sets addresses and TLS paths.
   settings:
     public_url: ""                 # such as https://console.example.net
     # sign_in:
@@ -97,7 +97,8 @@ console:
   podAnnotations: {}
   extraEnv: []
 
-# For all pods. Any user id works. Where the cluster assigns ids, as OpenShift does, set the three ids to null.
+# Applies to all pods. Any UID works. If the cluster assigns IDs, as OpenShift does, set runAsUser, runAsGroup and
+# fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -108,7 +109,8 @@ podSecurityContext:
 annotations: {}                    # of the StatefulSets and the Deployment
 nodeSelector: {}
 tolerations: []
-# `controller`, `etcd` and `console` take these three, too. There, affinity replaces this one, and the others add.
+# These three values can also be set under `controller`, `etcd` and `console`. A component's affinity replaces the
+# global value, while its podAnnotations and extraEnv are merged with the global values.
 affinity: {}
 podAnnotations: {}
 extraEnv: []                       # as `env` of a container

@@ -194,7 +194,7 @@ def test_a_paused_rollout_says_why_and_is_ended_there(job: Job, zone: Zone) -> N
     zone.wait_for_job(name, "PAUSED")
     job.open("Rollouts")
     job.click(name)
-    job.sees("Pause reason", f"{GATEWAY}: ", "carried out the command: ")
+    job.sees("Pause reason", f"{GATEWAY}: ", "did not complete the command: ")
     job.click("Abort rollout")
     job.field("Reason (for the audit log)").fill("the script is missing")
     job.click("Abort rollout")

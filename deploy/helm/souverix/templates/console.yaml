@@ -23,7 +23,7 @@ metadata:
   name: {{ $name }}
   {{- include "souverix.metadata" (list . "console") | nindent 2 }}
 spec:
-  # People are signed in at one process, so there can be only one.
+  # Sessions are stored in memory, so the console cannot have more than one replica.
   replicas: 1
   strategy: {type: Recreate}
   selector:
@@ -70,7 +70,7 @@ spec:
         - name: roots
           secret:
             secretName: {{ .Values.controller.caSecret | default .Values.controller.tlsSecret }}
-            # Not the private key beside them.
+            # Mount only the root certificates, not the private key.
             items: [{key: roots.pem, path: roots.pem}]
         - name: tls
           secret: {secretName: {{ $own.tlsSecret }}, defaultMode: 0440}

@@ -93,11 +93,11 @@ spec:
       annotations: {{- include "souverix.podAnnotations" (list . "controller" $checksum) | nindent 8 }}
     spec:
       {{- include "souverix.pod" (list . "controller") | nindent 6 }}
-      # The controller has 20 s to end calls and sessions, and to hand over the leadership.
+      # The controller needs up to 20 seconds to drain RPCs and sessions and to transfer leadership.
       terminationGracePeriodSeconds: 30
       {{- if $own.caSecret }}
       initContainers:
-        # Only for a new replica. It renews the certificate itself, also after the authority in the Secret was replaced.
+        # Issues a new replica's first certificate. The controller renews it automatically, even after a CA rotation.
         - name: certificate
           {{- include "souverix.image" . | nindent 10 }}
           command: [sh, -c]
@@ -132,7 +132,8 @@ spec:
             {{- if $own.metrics.enabled }}
             - {name: metrics, containerPort: 9464}
             {{- end }}
-          # A replica that cannot read its log is not ready, but must not be restarted. So it has two probes.
+          # A replica that cannot read its event log fails the readiness probe, but stays live so that it is not
+          # restarted.
           livenessProbe:
             httpGet: {port: health, path: /livez}
             initialDelaySeconds: 10
@@ -206,12 +207,12 @@ metadata:
   name: {{ $name }}-shared
   labels: {{- include "souverix.labels" (list . "controller") | nindent 4 }}
   annotations:
-    # It has a part of the event log.
+    # This volume stores part of the event log.
     helm.sh/resource-policy: keep
 spec: {{- include "souverix.claim" $own.sharedStorage | nindent 2 }}
 {{- end }}
 ---
-# Gives each replica a name within the cluster, such as {{ $name }}-0.{{ $name }}.
+# A headless Service that gives each replica a DNS name, such as {{ $name }}-0.{{ $name }}.
 apiVersion: v1
 kind: Service
 metadata:
@@ -224,7 +225,7 @@ spec:
 {{- if ne $own.service.type "ClusterIP" }}
 {{- range until (int $own.replicas) }}
 ---
-# Clients know the addresses of all replicas, and find the leader themselves.
+# One Service per replica, because clients are configured with all replica addresses and find the leader themselves.
 apiVersion: v1
 kind: Service
 metadata:
@@ -252,7 +253,7 @@ spec:
   selector:
     matchLabels: {{- include "souverix.selector" (list . "controller") | nindent 6 }}
 ---
-# The port for health checks is for the host only, which always has access.
+# The health port needs no rule, because traffic from the kubelet is always allowed.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -297,7 +298,7 @@ spec:
     matchLabels: {{- include "souverix.selector" (list . "controller") | nindent 6 }}
   podMetricsEndpoints:
     - port: metrics
-      # A replica keeps its name when it starts again, but not its address. Alerts follow `instance`.
+      # Alerts are keyed by `instance`, so use the pod name, which is stable across restarts, instead of the pod IP.
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
 {{- end }}

@@ -124,7 +124,7 @@ async def test_the_counts_of_a_job_from_outside_do_not_tell_a_kept_inventory(
         spec={"components": app("2.0"), "strategy": {"condition": text}},
     )
     warnings = (await place.stub.PreviewPolicy(preview)).warnings
-    assert any("matches no node in zone" in each for each in warnings) == (not count)
+    assert any("match no nodes in zone" in each for each in warnings) == (not count)
     spec = job_pb2.JobSpec(node_filter=text, action={"ping": {}})
     await place.stub.CreateJob(job_pb2.CreateJobRequest(domain=owner, job_id="r", spec=spec))
     key = DomainRun("zone", owner, "jobs/r").key_in("zone")

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Creates a controller's keys in the new directory DOMAIN. The role copies its files and ca/ to the hosts.
+# Creates a controller's keys in a new directory, DOMAIN. The role copies its top-level files and ca/ to the hosts.
 #   create-keys.sh DOMAIN TRUST_DOMAIN [PARENT_CA]
-# Without the directory PARENT_CA, the controller is the root of a new federation named TRUST_DOMAIN.
+# If the PARENT_CA directory is omitted, the controller becomes the root of a new federation named TRUST_DOMAIN.
 set -eu
 umask 077
 domain=$1 trust_domain=$2 parent_ca=${3:-}
@@ -10,7 +10,7 @@ if [ -e "$domain" ]; then
     exit 1
 fi
 
-# The directory gets its name last, so that an interrupted run can be repeated.
+# Work in a temporary directory and rename it at the end, so that an interrupted run can be repeated.
 new=$(mktemp -d "$domain.XXXXXX")
 trap 'rm -rf "$new"' EXIT
 mkdir "$new/offline" "$new/public"

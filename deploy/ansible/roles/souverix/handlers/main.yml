@@ -1,4 +1,4 @@
-# One host after the other, so that the others go on.
+# Restart one host at a time, so that the service stays available.
 - name: Restart etcd
   ansible.builtin.systemd:
     name: etcd

@@ -13,7 +13,7 @@
     group: souverix
     mode: "0700"
 
-# Also what its settings name, such as webhook secrets.
+# This also copies other files that the configuration refers to, such as webhook secrets.
 - name: Copy the keys of the region
   ansible.builtin.copy:
     src: "{{ item }}"
@@ -34,7 +34,7 @@
     group: souverix
     mode: "0700"
 
-# The controller renews it.
+# Needed only once, because the controller renews its own certificate.
 - name: Issue the certificate of the controller
   ansible.builtin.command:
     cmd: >-
@@ -46,7 +46,7 @@
   ansible.builtin.import_tasks: move_log.yml
   when: souverix_has_etcd and inventory_hostname in souverix_sqlite_hosts
 
-# A host that has failed is out of the play. The others would begin a second log.
+# Ansible removes a failed host from the play. Without this check, the other hosts would start a new, empty event log.
 - name: Go on only if the log has moved
   ansible.builtin.assert:
     that: souverix_sqlite_hosts | difference(ansible_play_hosts) | length == 0
@@ -72,7 +72,7 @@
   ansible.builtin.import_tasks: equip.yml
   when: souverix_started_hosts | length > 0 and inventory_hostname not in souverix_started_hosts
 
-# Before the start, so that a new controller does not start twice.
+# Flush handlers first, so that a new controller is not restarted right after it starts.
 - name: Restart changed controllers
   ansible.builtin.meta: flush_handlers
 

@@ -1,4 +1,4 @@
-# etcd has only the newer part of the log. A backup brings the archive, the blobs and the payloads.
+# etcd stores only recent events, so a new replica restores the archive, blobs and payloads from a backup.
 - name: Give a new replica the data of the others
   ansible.builtin.shell:
     cmd: |

@@ -1,4 +1,4 @@
-# The members trust only certificates of an authority of their own, because they have no roles.
+# etcd gets a dedicated CA, because its RBAC is not enabled and any trusted certificate has full access.
 - name: Create the directory for the keys of etcd
   ansible.builtin.file:
     path: "{{ souverix_fleet }}/etcd"
@@ -39,7 +39,7 @@
     group: souverix
     mode: "0750"
 
-# The controller uses them, too.
+# The controller uses the same files as its etcd client credentials.
 - name: Copy the certificates
   ansible.builtin.copy:
     src: "{{ souverix_fleet }}/etcd/{{ item.key }}"
@@ -63,7 +63,7 @@
     mode: "0644"
   notify: Restart etcd
 
-# Debian's unit stays down if etcd starts before the host has its address.
+# Debian's unit does not restart etcd if it fails because the host has no IP address yet.
 - name: Create the directory for settings of the unit
   ansible.builtin.file:
     path: /etc/systemd/system/etcd.service.d
@@ -87,7 +87,7 @@
     daemon_reload: true
   when: souverix_etcd_unit.changed
 
-# All at once: a new member waits for the majority.
+# Start all members concurrently, because a new member waits for a quorum.
 - name: Start new members
   ansible.builtin.systemd:
     name: etcd

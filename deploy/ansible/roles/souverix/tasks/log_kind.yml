@@ -1,6 +1,6 @@
-# One controller has SQLite, and several have etcd. The log can move from the first to the second. On any other change,
-# it would begin empty: the region would lose its nodes, roles and revocations. New hosts cannot notice the loss, so all
-# controllers are asked, also those outside of --limit.
+# A single replica stores its event log in SQLite, and multiple replicas use etcd. The log can be migrated only from
+# SQLite to etcd. Any other change would start an empty log, and the region would lose its nodes, role bindings and
+# revocations. New hosts cannot detect this, so all controller hosts are checked, even those excluded by --limit.
 - name: Look for the logs that the controllers have now
   ansible.builtin.shell:
     cmd: |
@@ -43,7 +43,7 @@
       only if there are several controllers, and this host is the first of them and part of the run.
   any_errors_fatal: true
 
-# The role knows only the first authority. After a rotation, the controllers have the one in force in their key store.
+# The role has only the original CA. After a CA rotation, the active CA exists only in the controllers' key store.
 - name: Refuse to give a new controller an authority that was replaced
   ansible.builtin.assert:
     that: souverix_rotated | length == 0 or souverix_new | length == 0

@@ -12,7 +12,7 @@
   ansible.builtin.import_tasks: log_kind.yml
   when: souverix_is_controller
 
-# Only before the first start, so that later runs also work while the parent is unreachable.
+# Register only before the first start, so that later runs succeed even if the parent is unreachable.
 - name: Register a new region
   ansible.builtin.import_tasks: register.yml
   when: souverix_is_controller and souverix_parent | length > 0 and souverix_started_hosts | length == 0

@@ -1,4 +1,4 @@
-# The region has no controller from here until its start. If this is interrupted, the next run goes on.
+# The controller is down during the migration. If the migration is interrupted, the next run resumes it.
 - name: Stop the controller whose log moves
   ansible.builtin.systemd:
     name: souverix-controller@{{ souverix_domain }}
@@ -11,7 +11,7 @@
     mode: "0644"
     validate: souverix-controller check --config %s
 
-# New members of etcd need some seconds to find each other.
+# Retry, because a new etcd cluster takes a few seconds to form.
 - name: Move the log to etcd
   ansible.builtin.command:
     cmd: souverix-controller move-log --config /etc/souverix/{{ souverix_domain }}.toml

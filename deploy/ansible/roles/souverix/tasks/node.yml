@@ -45,7 +45,7 @@
         https_proxy: "{{ souverix_https_proxy }}"
         no_proxy: "{{ souverix_no_proxy }}"
 
-# Before the start, so that a new agent does not start twice.
+# Flush handlers first, so that a new agent is not restarted right after it starts.
 - name: Restart changed agents
   ansible.builtin.meta: flush_handlers
 

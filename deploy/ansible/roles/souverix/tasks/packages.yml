@@ -19,8 +19,8 @@
   loop: "{{ souverix_wanted }}"
   when: souverix_packages | length > 0
 
-# Faster than Ansible's module, which installs one file at a time. An upgrade restarts the controller, so the next host
-# waits until it serves again. Hosts without a controller do not wait.
+# apt-get is faster than Ansible's apt module, which installs one file at a time. An upgrade restarts the controller, so
+# controller hosts are upgraded one at a time, and each must become ready before the next starts.
 - name: Install the packages
   ansible.builtin.shell:
     cmd: >-

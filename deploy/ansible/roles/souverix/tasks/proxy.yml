@@ -1,4 +1,4 @@
-# The units read this file. Without the variable, a file that somebody else wrote stays.
+# The systemd units read this file. If souverix_https_proxy is empty, an existing file is left unchanged.
 - name: Name the proxy
   ansible.builtin.copy:
     content: |

@@ -1,4 +1,4 @@
-# Runs with the operator's own souverixctl context. One host registers the region; for the others, nothing changes.
+# Uses the operator's souverixctl context. Registration is idempotent, so only one host reports a change.
 - name: Register the region with its parent
   ansible.builtin.command:
     cmd: >-

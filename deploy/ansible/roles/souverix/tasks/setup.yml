@@ -1,4 +1,4 @@
-# Runs on the machine of the operator, once. The root keys are needed again only to replace them.
+# Runs once, on the Ansible control node. After this, the root keys are needed only for key rotation.
 - name: Create the directory for keys and settings
   ansible.builtin.file:
     path: "{{ souverix_fleet }}"
@@ -16,7 +16,7 @@
     chdir: "{{ souverix_fleet }}"
     creates: "{{ souverix_fleet }}/{{ souverix_domain }}"
 
-# From then on, the operator edits this file.
+# Written only once, so that the operator's later edits are preserved.
 - name: Write the controller's initial settings
   ansible.builtin.template:
     src: initial-settings.toml.j2

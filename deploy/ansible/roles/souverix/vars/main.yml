@@ -4,11 +4,11 @@ souverix_has_etcd: "{{ souverix_is_controller and groups.souverix_controllers | 
 
 souverix_wanted: "{{ ['souverix-controller', 'souverixctl'] * souverix_is_controller + ['souverix-node'] * souverix_is_node }}"
 
-# The controllers, as agents and replicas find them.
+# The addresses at which agents and other replicas reach the controller replicas.
 souverix_controller_addresses: "{{ groups.souverix_controllers | map('extract', hostvars, 'souverix_address') | list }}"
 souverix_servers: "{{ souverix_controller_addresses | product([':7443']) | map('join') | list }}"
 
-# The settings of the controllers, on the machine of the operator.
+# The controller configuration file on the Ansible control node.
 souverix_settings: "{{ souverix_fleet }}/{{ souverix_domain }}/{{ souverix_domain }}.toml"
 souverix_public_keys: "{{ souverix_fleet }}/{{ souverix_domain }}/public"
 
@@ -16,10 +16,11 @@ souverix_data_dir: >-
   {{ lookup('ansible.builtin.file', souverix_settings) | regex_findall('(?m)^data_dir *= *.(/[^" ]*)') | first }}
 souverix_sqlite: "(?m)^[^#\\n]*\\bkind\\s*=\\s*.sqlite"
 
-# What the controllers had before this run: their answers, those with a log in SQLite, and those that have served a log.
+# The controller hosts' state before this run: the probe results, the hosts with a SQLite log, and the hosts on which a
+# controller has already run.
 souverix_answers: "{{ souverix_present.results | selectattr('rc', 'defined') | list }}"
 souverix_sqlite_hosts: "{{ souverix_answers | selectattr('stdout', 'search', 'sqlite') | map(attribute='item') | list }}"
 souverix_started_hosts: "{{ souverix_answers | selectattr('stdout', 'search', 'sqlite|started') | map(attribute='item') | list }}"
 
-# Waits until the controller of a host serves. It first reads its log, which can take minutes.
+# A command that waits until the host's controller is ready. Replaying the event log can take several minutes.
 souverix_serves: runuser -u souverix -- souverix-controller health --config /etc/souverix/{{ souverix_domain }}.toml --wait 600

@@ -120,7 +120,7 @@ async def test_a_mistyped_version_or_component_is_reported(controller: Controlle
     await add(controller, "n1")
     assert not await warnings(controller)
     (warning,) = await warnings(controller, app("2.0.1"))
-    assert "app 2.0.1 has no artifact" in warning
+    assert "no artifact is registered for app 2.0.1" in warning
     assert warning.endswith("artifacts exist for 2.0")
     assert await warnings(controller, {"radio": {"target_version": "1"}}) == {
         "node n1: radio is not installed, and no updater is declared for it"
@@ -133,10 +133,10 @@ async def test_downgrades_and_missing_rollback_targets_are_listed(controller: Co
     await add(controller, "pinned", verification={"pinned": True})
     assert await warnings(controller) == {
         f"node ahead: {DOWNGRADE}",
-        "node pinned: no rollback to app 1.0: it has no artifact, and the node has pinned signers",
+        "node pinned: cannot roll back to app 1.0: it has no artifact, and the node has pinned signers",
     }
     undeclared = (
-        "3 nodes, such as ahead: no rollback to modem 1.1: no policy or override declares it"
+        "3 nodes, such as ahead: cannot roll back to modem 1.1: no policy or override declares it"
     )
     assert undeclared in await warnings(controller, {"modem": {"target_version": "2"}})
 
@@ -150,7 +150,7 @@ async def test_no_way_back_is_reported_before_the_upgrade_and_the_downgrade(
     await add(controller, "n1")
     await add(controller, "migrated", "3.0")
     assert await warnings(controller, app("3.0")) == {
-        "node n1: no rollback from app 3.0: it migrates"
+        "node n1: cannot roll back from app 3.0: it migrates"
     }
     reply = await preview(controller)
     (warning,) = reply.warnings
@@ -164,7 +164,7 @@ async def test_lost_values_are_named_by_their_keys(controller: Controller) -> No
         "node n1: values of app will be removed: tls.key"
     }
     assert await warnings(controller, {"modem": {"configuration": {"apn": "x"}}}) == {
-        "node n1: the undeclared configuration of modem will be replaced as a whole"
+        "node n1: the existing unmanaged configuration of modem will be replaced entirely"
     }
 
 
@@ -196,7 +196,7 @@ async def test_a_component_is_an_obstacle_only_if_no_node_has_it(controller: Con
     await add_nodes(controller, "n1")
     modem = {"modem": {"target_version": "1.1"}}
     (blocker,) = (await preview(controller, modem)).blockers
-    assert blocker.endswith("the nodes have app")
+    assert blocker.endswith("installed components: app")
     await add(controller, "n2")
     assert not (await preview(controller, modem)).blockers
 

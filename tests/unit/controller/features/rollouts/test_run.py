@@ -94,7 +94,10 @@ def test_a_disconnected_zone_keeps_its_slots_across_revisions_and_is_named() -> 
     tree.lead()
     tree.rollout = replace(tree.rollout, revision="2", target="2", epoch="2/0")
     assert tree.lead(waiting(1), unreachable=("a",)).slots == 0
-    assert "controller of a holds the slots; raise maxUnavailable" in tree.top.reason
+    assert (
+        "reserved by a disconnected or replaced controller of a; raise maxUnavailable"
+        in tree.top.reason
+    )
     tree.rollout.strategy.max_unavailable = 4
     assert tree.lead(waiting(2), unreachable=("a",)).slots == 2
 

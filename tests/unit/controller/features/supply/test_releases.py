@@ -318,7 +318,7 @@ async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_
         await add_node(top, "za", node, model)
         await machine(top, node, architecture)
         assert sent(top, node, "za").payload_digest == digest
-    assert "is for amd64, arm64, arm64/gw-100, and this node is riscv64" in await held_back(
+    assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(
         top, "odd"
     )
     assert sha256_digest(sent(top, "pi", "za").release.platform_list.encode()) == spec.digest

@@ -194,7 +194,7 @@ def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> No
     site.edit({"sip": spec("0.1")}, "old", priority=-1, strategy=None)
     site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment(pins={name_of("base"): "2-00000000"}))
     assert (site.step(), site.delivered()) == (StartResult.NOTHING, {})
-    assert "until it has revision number 2" in site.node.blocker
+    assert "until it reaches revision number 2" in site.node.blocker
     site.edit(V3)
     assert not site.delivered()
     assert (site.step(), site.delivered()) == (StartResult.TOOK_SLOT, V3)

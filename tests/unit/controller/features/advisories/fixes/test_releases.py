@@ -205,7 +205,7 @@ async def test_a_zone_can_neither_lift_a_limit_nor_stop_a_rollout_above(root: Co
     await runs(root, "z1", "0", "zone")
     await publish(root, flaw(1001, "introduced=0"))
     await limit(root, "LOW", "zone")
-    assert "domain zone is low; that does not stop" in (await plan(root, "1")).warnings[-1]
+    assert "domain zone is low; this does not block" in (await plan(root, "1")).warnings[-1]
     await start(root, "1")
 
     await limit(root, "MEDIUM")
