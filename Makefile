@@ -66,7 +66,7 @@ $(RUNNABLE): pyproject.toml requirements.lock hatch_build.py $(PROTOS) | $(VENV)
 	@$(BIN)/python -c 'import controller.app, souverix.fleetsim.main'
 	@touch $@
 
-proto: $(INSTALLED) ## rebuild the generated packages of the contract from proto/
+proto: $(INSTALLED) ## regenerate the Python API packages from proto/
 	$(BIN)/python hatch_build.py
 	touch $(GENERATED)
 
@@ -91,7 +91,7 @@ lint: setup ## check style, types, imports between packages, and the .proto file
 	buf format -d --exit-code
 	$(BIN)/python -m tools.breaking
 
-test: setup browser-files ## run the in-process tests, and one journey with real processes
+test: setup browser-files ## run the in-process tests, and one end-to-end test with real processes
 	$(INSTALL_TOOLS) etcd
 	$(PYTEST) -n auto tests/journey tests/fleet tests/simulation tests/scenarios tests/unit
 
@@ -119,7 +119,7 @@ demo-tools:
 tour: setup tools ## show a partition, a failover, a rollout and an air gap, and keep the controllers running
 	$(BIN)/python -m tools.tour$(if $(CHECK), --check)
 
-pictures: setup tools ## make pictures of the console, for the docs and to look at: make pictures TO=build/pictures
+pictures: setup tools ## take console screenshots: make pictures TO=build/pictures
 	$(BIN)/python -m tests.release.console.pictures $(TO)
 
 $(DOCS_INSTALLED): $(INSTALLED)
@@ -135,11 +135,11 @@ lock: | $(VENV) ## update requirements.lock after a change to pyproject.toml; UP
 		--generate-hashes --custom-compile-command 'make lock' \
 		$(addprefix --upgrade-package=,$(UPGRADE)) --output-file requirements.lock
 
-packages: setup ## build the Debian packages, and the agent also for arm64 and as RPMs, into build/packages
+packages: setup ## build the Debian packages, plus arm64 and RPM agent packages, into build/packages
 	$(BIN)/python -m tools.packages
 
 # Use the Docker image format, because Podman's default OCI format does not support HEALTHCHECK.
-image: setup ## build the container image souverix: make image ENGINE=podman BASE=debian:bookworm-slim
+image: setup ## build the container image: make image ENGINE=podman BASE=debian:bookworm-slim
 	$(BIN)/python -m tools.packages --native
 	BUILDAH_FORMAT=docker $(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag souverix build/packages
 

@@ -30,7 +30,7 @@ x-region: &region
   <<: *container
   environment: *operator
   depends_on:
-    etcd-1: {condition: service_healthy}  # it is once it has found another member
+    etcd-1: {condition: service_healthy}  # healthy once the cluster has a quorum
     register: {condition: service_completed_successfully}
 
 x-etcd: &etcd

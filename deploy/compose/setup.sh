@@ -15,7 +15,7 @@ separate_console() {
 }
 
 if [ -e region-a/console.toml ]; then
-    echo "the configuration exists already"
+    echo "the configuration already exists"
     separate_console
     exit
 fi

@@ -30,7 +30,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No replica of {{ $labels.souverix_controller }} reports metrics"
-          description: "Check its hosts, and the collector if there is one."
+          description: "Check the controller's hosts, and the OpenTelemetry Collector if you use one."
 
       - alert: SouverixReplicaDown
         expr: |
@@ -41,7 +41,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replica {{ $labels.souverix_replica }} of {{ $labels.souverix_controller }} is down"
-          description: "Start it, or delete it if it was decommissioned. See: souverixctl get replicas"
+          description: "Restart the replica, or delete it if it was decommissioned. For details, run: souverixctl get replicas"
 
       - alert: SouverixEtcdMemberDown
         expr: |
@@ -53,7 +53,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "An etcd member of {{ $labels.souverix_controller }} is down"
-          description: "See which: souverixctl get replicas"
+          description: "For details, run: souverixctl get replicas"
 
       - alert: SouverixNoLeader
         expr: |
@@ -63,23 +63,23 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.souverix_controller }} has no leader, and accepts no writes"
-          description: "Its replicas run, but none can be elected. Look at its etcd, and at the logs of the replicas."
+          summary: "{{ $labels.souverix_controller }} has no leader and cannot accept writes"
+          description: "The replicas are running, but leader election is failing. Check etcd and the replica logs."
 
       - alert: SouverixLogUnavailable
         expr: souverix_log_age_seconds > 60
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The replica at {{ $labels.instance }} cannot read its log"
-          description: "It answers with data that is {{ $value | humanizeDuration }} old. Look at its etcd."
+          summary: "The replica at {{ $labels.instance }} cannot read its event log"
+          description: "The replica is serving data that is {{ $value | humanizeDuration }} old. Check etcd."
 
       - alert: SouverixDiskFull
         expr: souverix_disk_free_bytes == 0
         labels: {severity: critical}
         annotations:
-          summary: "The data disk of the controller at {{ $labels.instance }} accepts no writes"
-          description: "Make room: the controller refuses writes until then."
+          summary: "The data disk of the controller at {{ $labels.instance }} is full or not writable"
+          description: "The controller rejects writes until you free up disk space."
 
       - alert: SouverixDiskFillingUp
         expr: |
@@ -88,8 +88,8 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The data disk of the controller at {{ $labels.instance }} is full, or will be within three days"
-          description: "Make room, or lower the settings for the log and for payloads."
+          summary: "The data disk of the controller at {{ $labels.instance }} is almost full, or will fill up within three days"
+          description: "Free up disk space, or reduce event log retention and the payload storage limit."
 
       - alert: SouverixPeerDiverged
         expr: |
@@ -99,8 +99,8 @@ groups:
           ) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A controller has another history than its peers ({{ $labels.souverix_attention_kind }})"
-          description: "See what it is: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
+          summary: "A controller's event history has diverged from its peers ({{ $labels.souverix_attention_kind }})"
+          description: "For details, run: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
 
       - alert: SouverixRecoveryMode
         expr: max(souverix_attention_items{souverix_attention_kind="recovery-mode"}) > 0
@@ -108,15 +108,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A restored controller is waiting for its membership to be confirmed"
-          description: "See which: souverixctl get attention --kind recovery-mode"
+          description: "For details, run: souverixctl get attention --kind recovery-mode"
 
       - alert: SouverixEventsLost
         expr: max(souverix_attention_items{souverix_attention_kind="events-dropped"}) > 0
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "Events were dropped after a restore, and have not come back"
-          description: "See which: souverixctl get attention --kind events-dropped"
+          summary: "Events were dropped after a restore and have not been recovered"
+          description: "For details, run: souverixctl get attention --kind events-dropped"
 
       - alert: SouverixControllerDisconnected
         expr: max(souverix_attention_items{souverix_attention_kind="controller-disconnected"}) > 0
@@ -124,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Controllers cannot reach each other"
-          description: "See which: souverixctl get attention --kind controller-disconnected"
+          description: "For details, run: souverixctl get attention --kind controller-disconnected"
 
       - alert: SouverixReplicationLag
         expr: |
@@ -134,7 +134,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.souverix_peer }} is {{ $value | humanizeDuration }} behind"
-          description: "See what waits: souverixctl get peers"
+          description: "To inspect the backlog, run: souverixctl get peers"
 
       - alert: SouverixCertificateExpiring
         expr: max(souverix_attention_items{souverix_attention_kind="certificate-expiring"}) > 0
@@ -142,7 +142,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate expires soon, or cannot be renewed"
-          description: "See which: souverixctl get attention --kind certificate-expiring"
+          description: "For details, run: souverixctl get attention --kind certificate-expiring"
 
       - alert: SouverixCriticalAttention
         expr: |
@@ -151,7 +151,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The attention queue has critical items ({{ $labels.souverix_attention_kind }})"
-          description: "See them: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
+          description: "For details, run: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
 
       - alert: SouverixNodesDisconnected
         expr: |
@@ -168,8 +168,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the nodes of {{ $labels.souverix_domain }} are not connected"
-          description: "See the domain: souverixctl get overview {{ $labels.souverix_domain }}"
+          summary: "{{ $value | humanizePercentage }} of the nodes in {{ $labels.souverix_domain }} are not connected"
+          description: "For details, run: souverixctl get overview {{ $labels.souverix_domain }}"
 
       - alert: SouverixReceiverUnreachable
         expr: max by (souverix_receiver) (souverix_receiver_delay_seconds) > 600
@@ -177,7 +177,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.souverix_receiver }} has not accepted messages for {{ $value | humanizeDuration }}"
-          description: "Nothing is lost. Look at the receiver; the controller's log has the error."
+          description: "Messages are queued for retry. Check the receiver, and see the controller logs for the error."
 
       - alert: SouverixSlowCommits
         expr: |
@@ -185,8 +185,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Writes of the controller at {{ $labels.instance }} take {{ $value | humanizeDuration }}"
-          description: "Look at the disk of its etcd, and at other programs that use it."
+          summary: "The p99 commit latency at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "Check the etcd disk for high latency and for I/O from other processes."
 
       - alert: SouverixOverloaded
         expr: souverix_event_loop_lag_seconds > 0.5
@@ -194,12 +194,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The controller at {{ $labels.instance }} is overloaded"
-          description: "Calls wait {{ $value | humanizeDuration }} before anything happens. Look at its CPU."
+          description: "Event loop lag is delaying RPCs by {{ $value | humanizeDuration }}. Check CPU usage."
 
       - alert: SouverixReconcileErrors
         expr: sum by (job, instance, souverix_reconciler) (increase(souverix_reconcile_errors_total[15m])) > 3
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.souverix_reconciler }} fails again and again at {{ $labels.instance }}"
-          description: "The controller's log has the cause."
+          summary: "{{ $labels.souverix_reconciler }} is failing repeatedly at {{ $labels.instance }}"
+          description: "Check the controller logs for the cause."

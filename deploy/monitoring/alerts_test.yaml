@@ -37,8 +37,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, souverix_controller: c1}
             exp_annotations:
-              summary: c1 has no leader, and accepts no writes
-              description: "Its replicas run, but none can be elected. Look at its etcd, and at the logs of the replicas."
+              summary: c1 has no leader and cannot accept writes
+              description: "The replicas are running, but leader election is failing. Check etcd and the replica logs."
       - eval_time: 20m
         alertname: SouverixNoLeader
         exp_alerts: []
@@ -48,7 +48,7 @@ tests:
           - exp_labels: {severity: warning, souverix_controller: c1, souverix_replica: r2}
             exp_annotations:
               summary: Replica r2 of c1 is down
-              description: "Start it, or delete it if it was decommissioned. See: souverixctl get replicas"
+              description: "Restart the replica, or delete it if it was decommissioned. For details, run: souverixctl get replicas"
       - eval_time: 10m
         alertname: SouverixNodesDisconnected
         exp_alerts: []
@@ -57,15 +57,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, souverix_domain: a1}
             exp_annotations:
-              summary: 40% of the nodes of a1 are not connected
-              description: "See the domain: souverixctl get overview a1"
+              summary: 40% of the nodes in a1 are not connected
+              description: "For details, run: souverixctl get overview a1"
       - eval_time: 15m
         alertname: SouverixPeerDiverged
         exp_alerts:
           - exp_labels: {severity: critical, souverix_attention_kind: stream-quarantined}
             exp_annotations:
-              summary: A controller has another history than its peers (stream-quarantined)
-              description: "See what it is: souverixctl get attention --kind stream-quarantined"
+              summary: A controller's event history has diverged from its peers (stream-quarantined)
+              description: "For details, run: souverixctl get attention --kind stream-quarantined"
   # A peer that syncs hourly raises no lag alert until its sync is overdue.
   - interval: 1m
     input_series:
@@ -83,7 +83,7 @@ tests:
           - exp_labels: {severity: warning, souverix_peer: region-a-control}
             exp_annotations:
               summary: region-a-control is 1h 20m 0s behind
-              description: "See what waits: souverixctl get peers"
+              description: "To inspect the backlog, run: souverixctl get peers"
   # The root's only replica is down for two days, and is then removed from the scrape targets.
   - interval: 1m
     input_series:
@@ -98,7 +98,7 @@ tests:
           - exp_labels: {severity: critical, souverix_controller: global-control}
             exp_annotations:
               summary: No replica of global-control reports metrics
-              description: "Check its hosts, and the collector if there is one."
+              description: "Check the controller's hosts, and the OpenTelemetry Collector if you use one."
       - eval_time: 48h
         alertname: SouverixControllerDown
         exp_alerts: *root-down

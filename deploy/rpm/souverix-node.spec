@@ -11,7 +11,7 @@
 Name: souverix-node
 Version: %{version}
 Release: 1
-Summary: Agent of a node in a Souverix fleet
+Summary: Node agent for the Souverix control plane
 License: LicenseRef-All-rights-reserved
 # The bundled libraries are private to this package.
 AutoReqProv: no
@@ -19,10 +19,10 @@ AutoReqProv: no
 Requires: ca-certificates, glibc >= 2.28, libgcc, libstdc++, systemd >= 249, tzdata
 
 %description
-The agent reports the state of this host to the controller of its domain, and
-carries out its commands. It continues while no controller can be reached.
+The agent reports this host's state to its controller and runs the commands
+that it receives. It keeps working while the controller is unreachable.
 
-This package also contains the relay, which carries the agents of a site over
+This package also contains the relay, which multiplexes a site's agents over
 one connection.
 
 %install

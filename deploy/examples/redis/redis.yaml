@@ -8,4 +8,4 @@ policy:
         configuration:
           port: 6379
           password: !secret change-me
-          maxmemory: {lyon: 64mb, oslo: 128mb} # by the node's label `site`
+          maxmemory: {lyon: 64mb, oslo: 128mb} # selected by the node's `site` label

@@ -1,7 +1,7 @@
 # A root controller with an external etcd cluster and externally managed certificates.
 
 controller:
-  keySecret: global-keys            # also has genesis.bin
+  keySecret: global-keys            # must also contain genesis.bin
   tlsSecret: global-tls
   serverName: global.fleet.example
   settings:

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: souverix
-description: One controller of a Souverix federation, with its replicas, etcd and console
+description: A highly available Souverix controller, with etcd and an optional web console
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -2,20 +2,20 @@
 
 image:
   repository: souverix
-  tag: ""                          # default: the version of the chart's application
+  tag: ""                          # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
-  pullSecrets: []                  # names of Secrets
+  pullSecrets: []                  # names of image pull Secrets
 
 controller:
-  replicas: 2                      # one is the leader, the others take over when it fails
-  keySecret: ""                    # required: a Secret with signing-key.pem, and genesis.bin at the root
+  replicas: 2                      # one leader; the other replicas are standbys
+  keySecret: ""                    # required: a Secret with signing-key.pem, plus genesis.bin for the root domain
   # Set exactly one of these two Secrets:
-  caSecret: ""              # ca-key.pem, ca.pem and roots.pem: the controller makes and renews all certificates
-  tlsSecret: ""                    # identity.pem and roots.pem: you renew them
-  serverName: ""                   # required: name in its certificate, such as region-a.global.fleet.example
-  proxySecret: ""                  # https_proxy and no_proxy, if the parent is reached through an HTTP proxy
-  webhookSecret: ""                # a key for each webhook; its secret_file is /etc/souverix/webhooks/KEY
-  s3Secret: ""                     # AWS_ACCESS_KEY_ID and the other variables for history.copies
+  caSecret: ""                     # contains ca-key.pem, ca.pem and roots.pem; the controller issues and renews certificates
+  tlsSecret: ""                    # contains identity.pem and roots.pem; you must renew the certificate
+  serverName: ""                   # required: the controller's TLS server name, such as region-a.global.fleet.example
+  proxySecret: ""                  # a Secret with https_proxy and no_proxy, to reach the parent through an HTTP proxy
+  webhookSecret: ""                # a Secret with one key per webhook, mounted at /etc/souverix/webhooks/KEY
+  s3Secret: ""                     # a Secret with AWS_ACCESS_KEY_ID and related variables for history.copies
 
   # Controller configuration; see docs/reference/settings.md. The chart sets listen addresses and file paths.
   settings:
@@ -24,37 +24,37 @@ controller:
       domain: ""                   # required, such as region-a
     trust:
       root_public_key: ""          # required
-    # parent:                      # everywhere but at the root
+    # parent:                      # required except in the root domain
     #   controller: global-control
     #   addresses: ["global.example:7400"]
     # access:
     #   admins: ["user:alice"]
 
-  files: {}                        # content of files that settings name, as /etc/souverix/config/NAME
+  files: {}                        # extra file contents by name, mounted at /etc/souverix/config/NAME
 
-  storage:                         # of each replica
+  storage:                         # per-replica data volume
     size: 20Gi
-    className: ""                  # default: the cluster's default class
-  backupStorage:                   # of each replica, for its scheduled backups
-    size: ""                       # empty: no volume, and no backups
-    className: ""                  # best one that does not fail together with `storage`
-  sharedStorage:                   # of all replicas: the archive of the log
-    size: ""                       # empty: each replica has its own, in `storage`
+    className: ""                  # defaults to the cluster's default StorageClass
+  backupStorage:                   # per-replica volume for scheduled backups
+    size: ""                       # if empty, scheduled backups are disabled
+    className: ""                  # preferably in a different failure domain than `storage`
+  sharedStorage:                   # volume for the event log archive, shared by all replicas
+    size: ""                       # if empty, each replica stores its own archive in `storage`
     className: ""
     accessMode: ReadWriteMany      # ReadWriteOnce is enough for one replica
 
-  metrics:                         # for Prometheus, at the port `metrics` (9464), without TLS
+  metrics:                         # Prometheus endpoint on the `metrics` port (9464), without TLS
     enabled: false
-    allowedNetworks: [10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16]  # the controller answers only these
-    allowFrom: []                  # peers of a NetworkPolicy; empty: everybody can connect
+    allowedNetworks: [10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16]  # CIDRs that may scrape
+    allowFrom: []                  # NetworkPolicy peers; if empty, all sources are allowed
     podMonitor:                    # needs the Prometheus Operator
       enabled: false
-      labels: {}                   # by which your Prometheus selects it
+      labels: {}                   # labels that match your Prometheus's podMonitorSelector
 
-  service:                         # for clients outside of the cluster: a Service for each replica
+  service:                         # LoadBalancer and NodePort create one Service per replica for external clients
     type: ClusterIP                # or LoadBalancer, NodePort
     annotations: {}
-  allowFrom: []                    # peers of a NetworkPolicy; empty: everybody can connect
+  allowFrom: []                    # NetworkPolicy peers; if empty, all sources are allowed
 
   resources:
     requests: {cpu: 250m, memory: 512Mi}
@@ -65,8 +65,8 @@ controller:
 
 # The chart deploys a three-member etcd cluster, unless `endpoints` is set or controller.settings.log.kind is sqlite.
 etcd:
-  endpoints: []                    # of your own etcd, such as etcd-1.example:2379
-  tlsSecret: ""                    # ca.crt, tls.crt and tls.key; default: Helm makes them when it installs the chart
+  endpoints: []                    # external etcd endpoints, such as etcd-1.example:2379
+  tlsSecret: ""                    # a Secret with ca.crt, tls.crt and tls.key; generated on install by default
   storage:
     size: 10Gi
     className: ""
@@ -79,8 +79,8 @@ etcd:
 
 console:
   enabled: false
-  tlsSecret: ""                    # tls.crt and tls.key, for browsers
-  signInSecret: ""                 # client-secret of the OpenID provider, if there is one
+  tlsSecret: ""                    # a Secret with the HTTPS certificate (tls.crt and tls.key)
+  signInSecret: ""                 # optional: a Secret with the OIDC client secret in the key client-secret
   # Console configuration; see docs/reference/settings.md#shared-console. The chart sets addresses and TLS paths.
   settings:
     public_url: ""                 # such as https://console.example.net
@@ -106,11 +106,11 @@ podSecurityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
-annotations: {}                    # of the StatefulSets and the Deployment
+annotations: {}                    # added to the StatefulSets and the Deployment
 nodeSelector: {}
 tolerations: []
 # These three values can also be set under `controller`, `etcd` and `console`. A component's affinity replaces the
 # global value, while its podAnnotations and extraEnv are merged with the global values.
 affinity: {}
 podAnnotations: {}
-extraEnv: []                       # as `env` of a container
+extraEnv: []                       # same format as a container's `env`

@@ -1,4 +1,4 @@
-{{/* Labels of an object. Takes the root context and the component. */}}
+{{/* Common labels. Takes the root context and the component. */}}
 {{- define "souverix.labels" -}}
 {{ include "souverix.selector" . }}
 app.kubernetes.io/version: {{ (index . 0).Chart.AppVersion | quote }}
@@ -21,7 +21,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* What all pods have in common. Takes the root context and the component. */}}
+{{/* Pod spec fields shared by all components. Takes the root context and the component. */}}
 {{- define "souverix.pod" -}}
 {{- $values := (index . 0).Values -}}
 automountServiceAccountToken: false
@@ -49,13 +49,13 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{/* Annotations of a pod. Takes the root context, the component, and those of the chart. */}}
+{{/* Pod annotations. Takes the root context, the component, and the chart's own annotations. */}}
 {{- define "souverix.podAnnotations" -}}
 {{- $values := (index . 0).Values -}}
 {{ merge (index . 2) (get $values (index . 1)).podAnnotations $values.podAnnotations | toYaml }}
 {{- end }}
 
-{{/* The variables of a container. Takes the root context and the component. */}}
+{{/* Container environment variables. Takes the root context and the component. */}}
 {{- define "souverix.env" -}}
 {{- $values := (index . 0).Values -}}
 env:
@@ -66,7 +66,7 @@ env:
   {{- end }}
 {{- end }}
 
-{{/* Labels and annotations of an object. Takes the root context and the component. */}}
+{{/* Workload labels and annotations. Takes the root context and the component. */}}
 {{- define "souverix.metadata" -}}
 labels: {{- include "souverix.labels" . | nindent 2 }}
 {{- with (index . 0).Values.annotations }}
@@ -74,7 +74,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{/* A claim for storage. Takes its values. */}}
+{{/* A PersistentVolumeClaim spec. Takes a storage section from the values. */}}
 {{- define "souverix.claim" -}}
 accessModes: [{{ .accessMode | default "ReadWriteOnce" }}]
 {{- with .className }}
@@ -104,7 +104,7 @@ resources:
 {{ toJson $addresses }}
 {{- end }}
 
-{{/* Settings as a TOML file. Helm's toToml writes whole numbers as fractions. */}}
+{{/* Renders settings as TOML. Helm's toToml is unsuitable, because it renders integers as floats. */}}
 {{- define "souverix.toml" -}}
 {{- range $name, $value := . }}
 {{- if not (kindIs "map" $value) }}
@@ -137,7 +137,7 @@ resources:
 
 {{- define "souverix.controllerPorts" -}}
 - {name: grpc, port: 7400}
-- {name: people, port: 7443}
+- {name: users, port: 7443}
 {{- if .Values.controller.caSecret }}
 - {name: enrollment, port: 7444}
 {{- end }}

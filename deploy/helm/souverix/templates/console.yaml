@@ -1,13 +1,13 @@
 {{- if .Values.console.enabled }}
 {{- $name := printf "%s-console" .Release.Name }}
-{{- $own := .Values.console }}
+{{- $component := .Values.console }}
 {{- $controller := dict "addresses" (include "souverix.addresses" (list . 7443) | fromJsonArray) "ca" "/etc/souverix/roots/roots.pem" "server_name" .Values.controller.serverName }}
 {{- $tls := dict "certificate" "/etc/souverix/tls/tls.crt" "key" "/etc/souverix/tls/tls.key" }}
 {{- $set := dict "listen" "0.0.0.0:8443" "controller" $controller "tls" $tls }}
-{{- if $own.signInSecret }}
+{{- if $component.signInSecret }}
 {{- $_ := set $set "sign_in" (dict "client_secret_file" "/etc/souverix/sign-in/client-secret") }}
 {{- end }}
-{{- $settings := merge $set (deepCopy $own.settings) }}
+{{- $settings := merge $set (deepCopy $component.settings) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -49,18 +49,18 @@ spec:
               port: 8443
               scheme: HTTPS
               httpHeaders:
-                - {name: Host, value: {{ (urlParse $own.settings.public_url).host | quote }}}
+                - {name: Host, value: {{ (urlParse $component.settings.public_url).host | quote }}}
             timeoutSeconds: 5
           livenessProbe:
             <<: *probe
             initialDelaySeconds: 10
             failureThreshold: 6
-          resources: {{- toYaml $own.resources | nindent 12 }}
+          resources: {{- toYaml $component.resources | nindent 12 }}
           volumeMounts:
             - {name: config, mountPath: /etc/souverix/config, readOnly: true}
             - {name: roots, mountPath: /etc/souverix/roots, readOnly: true}
             - {name: tls, mountPath: /etc/souverix/tls, readOnly: true}
-            {{- if $own.signInSecret }}
+            {{- if $component.signInSecret }}
             - {name: sign-in, mountPath: /etc/souverix/sign-in, readOnly: true}
             {{- end }}
             - {name: tmp, mountPath: /tmp}
@@ -73,10 +73,10 @@ spec:
             # Mount only the root certificates, not the private key.
             items: [{key: roots.pem, path: roots.pem}]
         - name: tls
-          secret: {secretName: {{ $own.tlsSecret }}, defaultMode: 0440}
-        {{- if $own.signInSecret }}
+          secret: {secretName: {{ $component.tlsSecret }}, defaultMode: 0440}
+        {{- if $component.signInSecret }}
         - name: sign-in
-          secret: {secretName: {{ $own.signInSecret }}, defaultMode: 0440}
+          secret: {secretName: {{ $component.signInSecret }}, defaultMode: 0440}
         {{- end }}
         - name: tmp
           emptyDir: {}
@@ -86,11 +86,11 @@ kind: Service
 metadata:
   name: {{ $name }}
   labels: {{- include "souverix.labels" (list . "console") | nindent 4 }}
-  {{- with $own.service.annotations }}
+  {{- with $component.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ $own.service.type }}
+  type: {{ $component.service.type }}
   selector: {{- include "souverix.selector" (list . "console") | nindent 4 }}
   ports:
     - {name: https, port: 443, targetPort: https}

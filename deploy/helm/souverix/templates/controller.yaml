@@ -1,44 +1,44 @@
 {{- $name := printf "%s-controller" .Release.Name }}
-{{- $own := .Values.controller }}
-{{- $log := $own.settings.log | default dict }}
+{{- $component := .Values.controller }}
+{{- $log := $component.settings.log | default dict }}
 {{- $isSqlite := eq ($log.kind | default "etcd") "sqlite" }}
-{{- if eq (empty $own.caSecret) (empty $own.tlsSecret) }}
+{{- if eq (empty $component.caSecret) (empty $component.tlsSecret) }}
 {{- fail "set either controller.caSecret or controller.tlsSecret: the controller needs a certificate" }}
 {{- end }}
-{{- if and $isSqlite (gt (int $own.replicas) 1) }}
-{{- fail "controller.replicas must be 1 with settings.log.kind sqlite: replicas need a common etcd" }}
+{{- if and $isSqlite (gt (int $component.replicas) 1) }}
+{{- fail "controller.replicas must be 1 with settings.log.kind sqlite: multiple replicas require etcd" }}
 {{- end }}
-{{- /* A volume that a release has is never left out: it holds a part of the event log. */}}
+{{- /* Always mount an existing shared volume, because it stores part of the event log. */}}
 {{- $hasShared := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-shared" $name) }}
-{{- $isShared := or $own.sharedStorage.size $hasShared }}
-{{- if and $own.sharedStorage.size (not $hasShared) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
-{{- fail "controller.sharedStorage cannot be added to a release: its archive would stay behind in the volumes of its replicas" }}
+{{- $isShared := or $component.sharedStorage.size $hasShared }}
+{{- if and $component.sharedStorage.size (not $hasShared) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- fail "controller.sharedStorage cannot be added to an existing release: the event log archive would not be migrated from the replicas' volumes" }}
 {{- end }}
-{{- if and $isShared (gt (int $own.replicas) 1) (ne $own.sharedStorage.accessMode "ReadWriteMany") }}
+{{- if and $isShared (gt (int $component.replicas) 1) (ne $component.sharedStorage.accessMode "ReadWriteMany") }}
 {{- fail "several replicas need controller.sharedStorage.accessMode ReadWriteMany: they may run on different hosts" }}
 {{- end }}
 {{- $listen := dict "address" "0.0.0.0:7400" "user_address" "0.0.0.0:7443" "health_address" "0.0.0.0:7402" }}
 {{- $trust := dict "signing_key" "/etc/souverix/keys/signing-key.pem" }}
 {{- $set := dict "listen" $listen "trust" $trust }}
-{{- if not $own.settings.parent }}
+{{- if not $component.settings.parent }}
 {{- $_ := set $trust "genesis" "/etc/souverix/keys/genesis.bin" }}
 {{- end }}
-{{- if $own.caSecret }}
-{{- $_ := set $set "ca" (dict "directory" "/etc/souverix/authority") }}
+{{- if $component.caSecret }}
+{{- $_ := set $set "ca" (dict "directory" "/etc/souverix/ca") }}
 {{- $_ := set $listen "enrollment_address" "0.0.0.0:7444" }}
-{{- if not $own.settings.parent }}
-{{- $_ := set $trust "certificate_authority" "/etc/souverix/authority/ca.pem" }}
+{{- if not $component.settings.parent }}
+{{- $_ := set $trust "certificate_authority" "/etc/souverix/ca/ca.pem" }}
 {{- end }}
 {{- end }}
 {{- $first := "/var/lib/souverix/replica/first-certificate" }}
 {{- $firstFile := printf "%s/identity.pem" $first }}
-{{- $issued := dict "certificate" $firstFile "key" $firstFile "roots" "/etc/souverix/authority/roots.pem" }}
-{{- $_ := set $set "tls" (empty $own.caSecret | ternary (dict "directory" "/etc/souverix/tls") $issued) }}
-{{- if $own.backupStorage.size }}
+{{- $issued := dict "certificate" $firstFile "key" $firstFile "roots" "/etc/souverix/ca/roots.pem" }}
+{{- $_ := set $set "tls" (empty $component.caSecret | ternary (dict "directory" "/etc/souverix/tls") $issued) }}
+{{- if $component.backupStorage.size }}
 {{- $_ := set $set "backup" (dict "directory" "/var/backups/souverix") }}
 {{- end }}
-{{- if $own.metrics.enabled }}
-{{- $_ := set $set "telemetry" (dict "prometheus_address" "0.0.0.0:9464" "prometheus_allowed_networks" $own.metrics.allowedNetworks) }}
+{{- if $component.metrics.enabled }}
+{{- $_ := set $set "telemetry" (dict "prometheus_address" "0.0.0.0:9464" "prometheus_allowed_networks" $component.metrics.allowedNetworks) }}
 {{- end }}
 {{- $log = dict }}
 {{- if $isShared }}
@@ -57,20 +57,20 @@
 {{- $_ := set $log "access" (dict "ca" "/etc/souverix/etcd/ca.crt" "cert" "/etc/souverix/etcd/tls.crt" "key" "/etc/souverix/etcd/tls.key") }}
 {{- end }}
 {{- $_ := set $set "log" $log }}
-{{- $settings := merge $set (deepCopy $own.settings) }}
+{{- $settings := merge $set (deepCopy $component.settings) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
   labels: {{- include "souverix.labels" (list . "controller") | nindent 4 }}
 data:
-  {{- range until (int $own.replicas) }}
+  {{- range until (int $component.replicas) }}
   {{- $replica := printf "%s-%d" $name . }}
   {{- $identity := dict "controller" (dict "replica" $replica "data_dir" "/var/lib/souverix/replica") }}
   {{ $replica }}.toml: |
     {{- include "souverix.toml" (merge $identity (deepCopy $settings)) | trim | nindent 4 }}
   {{- end }}
-  {{- range $file, $content := $own.files }}
+  {{- range $file, $content := $component.files }}
   {{ $file }}: {{ toJson $content }}
   {{- end }}
 ---
@@ -81,21 +81,21 @@ metadata:
   {{- include "souverix.metadata" (list . "controller") | nindent 2 }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ $own.replicas }}
+  replicas: {{ $component.replicas }}
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "souverix.selector" (list . "controller") | nindent 6 }}
   template:
     metadata:
       labels: {{- include "souverix.labels" (list . "controller") | nindent 8 }}
-      {{- /* Restarts the replicas, one after the other, when their settings change. */}}
+      {{- /* Triggers a rolling restart when the configuration changes. */}}
       {{- $checksum := dict "checksum/settings" (toJson $settings | sha256sum) }}
       annotations: {{- include "souverix.podAnnotations" (list . "controller" $checksum) | nindent 8 }}
     spec:
       {{- include "souverix.pod" (list . "controller") | nindent 6 }}
       # The controller needs up to 20 seconds to drain RPCs and sessions and to transfer leadership.
       terminationGracePeriodSeconds: 30
-      {{- if $own.caSecret }}
+      {{- if $component.caSecret }}
       initContainers:
         # Issues a new replica's first certificate. The controller renews it automatically, even after a CA rotation.
         - name: certificate
@@ -104,10 +104,10 @@ spec:
           args:
             - >-
               test -e {{ $firstFile }} ||
-              souverixctl pki issue controller {{ $settings.controller.id }} --ca-dir /etc/souverix/authority --replace --out {{ $first }}
-          resources: {{- toYaml $own.resources | nindent 12 }}
+              souverixctl pki issue controller {{ $settings.controller.id }} --ca-dir /etc/souverix/ca --replace --out {{ $first }}
+          resources: {{- toYaml $component.resources | nindent 12 }}
           volumeMounts:
-            - {name: authority, mountPath: /etc/souverix/authority, readOnly: true}
+            - {name: ca, mountPath: /etc/souverix/ca, readOnly: true}
             - {name: data, mountPath: /var/lib/souverix/replica}
       {{- end }}
       containers:
@@ -116,7 +116,7 @@ spec:
           command: [souverix-controller, run]
           args: [--config, /etc/souverix/config/$(POD_NAME).toml]
           {{- include "souverix.env" (list . "controller") | nindent 10 }}
-          {{- with list $own.proxySecret $own.s3Secret | compact }}
+          {{- with list $component.proxySecret $component.s3Secret | compact }}
           envFrom:
             {{- range . }}
             - secretRef: {name: {{ . | quote }}}
@@ -125,11 +125,11 @@ spec:
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: health, containerPort: 7402}
-            - {name: people, containerPort: 7443}
-            {{- if $own.caSecret }}
+            - {name: users, containerPort: 7443}
+            {{- if $component.caSecret }}
             - {name: enrollment, containerPort: 7444}
             {{- end }}
-            {{- if $own.metrics.enabled }}
+            {{- if $component.metrics.enabled }}
             - {name: metrics, containerPort: 9464}
             {{- end }}
           # A replica that cannot read its event log fails the readiness probe, but stays live so that it is not
@@ -143,16 +143,16 @@ spec:
             httpGet: {port: health, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
-          resources: {{- toYaml $own.resources | nindent 12 }}
+          resources: {{- toYaml $component.resources | nindent 12 }}
           volumeMounts:
             - {name: config, mountPath: /etc/souverix/config, readOnly: true}
             - {name: keys, mountPath: /etc/souverix/keys, readOnly: true}
-            {{- if $own.caSecret }}
-            - {name: authority, mountPath: /etc/souverix/authority, readOnly: true}
+            {{- if $component.caSecret }}
+            - {name: ca, mountPath: /etc/souverix/ca, readOnly: true}
             {{- else }}
             - {name: tls, mountPath: /etc/souverix/tls, readOnly: true}
             {{- end }}
-            {{- if $own.webhookSecret }}
+            {{- if $component.webhookSecret }}
             - {name: webhooks, mountPath: /etc/souverix/webhooks, readOnly: true}
             {{- end }}
             {{- if not $isSqlite }}
@@ -162,7 +162,7 @@ spec:
             {{- if $isShared }}
             - {name: shared, mountPath: /var/lib/souverix/shared}
             {{- end }}
-            {{- if $own.backupStorage.size }}
+            {{- if $component.backupStorage.size }}
             - {name: backups, mountPath: /var/backups/souverix}
             {{- end }}
             - {name: tmp, mountPath: /tmp}
@@ -170,15 +170,15 @@ spec:
         - name: config
           configMap: {name: {{ $name }}}
         - name: keys
-          secret: {secretName: {{ $own.keySecret }}, defaultMode: 0440}
-        {{- if $own.caSecret }}
-        - name: authority
-          secret: {secretName: {{ $own.caSecret }}, defaultMode: 0440}
+          secret: {secretName: {{ $component.keySecret }}, defaultMode: 0440}
+        {{- if $component.caSecret }}
+        - name: ca
+          secret: {secretName: {{ $component.caSecret }}, defaultMode: 0440}
         {{- else }}
         - name: tls
-          secret: {secretName: {{ $own.tlsSecret }}, defaultMode: 0440}
+          secret: {secretName: {{ $component.tlsSecret }}, defaultMode: 0440}
         {{- end }}
-        {{- with $own.webhookSecret }}
+        {{- with $component.webhookSecret }}
         - name: webhooks
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
@@ -194,12 +194,12 @@ spec:
           emptyDir: {}
   volumeClaimTemplates:
     - metadata: {name: data}
-      spec: {{- include "souverix.claim" $own.storage | nindent 8 }}
-    {{- if $own.backupStorage.size }}
+      spec: {{- include "souverix.claim" $component.storage | nindent 8 }}
+    {{- if $component.backupStorage.size }}
     - metadata: {name: backups}
-      spec: {{- include "souverix.claim" $own.backupStorage | nindent 8 }}
+      spec: {{- include "souverix.claim" $component.backupStorage | nindent 8 }}
     {{- end }}
-{{- if $own.sharedStorage.size }}
+{{- if $component.sharedStorage.size }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -209,7 +209,7 @@ metadata:
   annotations:
     # This volume stores part of the event log.
     helm.sh/resource-policy: keep
-spec: {{- include "souverix.claim" $own.sharedStorage | nindent 2 }}
+spec: {{- include "souverix.claim" $component.sharedStorage | nindent 2 }}
 {{- end }}
 ---
 # A headless Service that gives each replica a DNS name, such as {{ $name }}-0.{{ $name }}.
@@ -222,8 +222,8 @@ spec:
   clusterIP: None
   selector: {{- include "souverix.selector" (list . "controller") | nindent 4 }}
   ports: {{- include "souverix.controllerPorts" . | nindent 4 }}
-{{- if ne $own.service.type "ClusterIP" }}
-{{- range until (int $own.replicas) }}
+{{- if ne $component.service.type "ClusterIP" }}
+{{- range until (int $component.replicas) }}
 ---
 # One Service per replica, because clients are configured with all replica addresses and find the leader themselves.
 apiVersion: v1
@@ -231,11 +231,11 @@ kind: Service
 metadata:
   name: {{ $name }}-{{ . }}
   labels: {{- include "souverix.labels" (list $ "controller") | nindent 4 }}
-  {{- with $own.service.annotations }}
+  {{- with $component.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ $own.service.type }}
+  type: {{ $component.service.type }}
   externalTrafficPolicy: Local
   selector:
     statefulset.kubernetes.io/pod-name: {{ $name }}-{{ . }}
@@ -265,34 +265,34 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: 7400}, {port: 7443}, {port: 7444}]
-      {{- with $own.allowFrom }}
+      {{- with $component.allowFrom }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
-    {{- if $own.allowFrom }}
+    {{- if $component.allowFrom }}
     - ports: [{port: 7400}]
       from:
         - podSelector:
             matchLabels: {{- include "souverix.selector" (list . "controller") | nindent 14 }}
     {{- end }}
-    {{- if and $own.allowFrom .Values.console.enabled }}
+    {{- if and $component.allowFrom .Values.console.enabled }}
     - ports: [{port: 7443}]
       from:
         - podSelector:
             matchLabels: {{- include "souverix.selector" (list . "console") | nindent 14 }}
     {{- end }}
-    {{- if $own.metrics.enabled }}
+    {{- if $component.metrics.enabled }}
     - ports: [{port: 9464}]
-      {{- with $own.metrics.allowFrom }}
+      {{- with $component.metrics.allowFrom }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
     {{- end }}
-{{- if and $own.metrics.enabled $own.metrics.podMonitor.enabled }}
+{{- if and $component.metrics.enabled $component.metrics.podMonitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ $name }}
-  labels: {{- merge (include "souverix.labels" (list . "controller") | fromYaml) $own.metrics.podMonitor.labels | toYaml | nindent 4 }}
+  labels: {{- merge (include "souverix.labels" (list . "controller") | fromYaml) $component.metrics.podMonitor.labels | toYaml | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "souverix.selector" (list . "controller") | nindent 6 }}

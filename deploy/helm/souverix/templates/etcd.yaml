@@ -16,10 +16,10 @@ metadata:
 {{- with lookup "v1" "Secret" .Release.Namespace $name }}
 data: {{- toYaml .data | nindent 2 }}
 {{- else }}
-{{- $authority := genCA $name 3650 }}
-{{- $certificate := genSignedCert $name nil $hosts 3650 $authority }}
+{{- $ca := genCA $name 3650 }}
+{{- $certificate := genSignedCert $name nil $hosts 3650 $ca }}
 data:
-  ca.crt: {{ b64enc $authority.Cert }}
+  ca.crt: {{ b64enc $ca.Cert }}
   tls.crt: {{ b64enc $certificate.Cert }}
   tls.key: {{ b64enc $certificate.Key }}
 {{- end }}

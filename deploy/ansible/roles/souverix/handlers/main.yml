@@ -8,7 +8,7 @@
 
 - name: Restart the controller
   ansible.builtin.shell:
-    cmd: systemctl restart souverix-controller@{{ souverix_domain }} && {{ souverix_serves }}
+    cmd: systemctl restart souverix-controller@{{ souverix_domain }} && {{ souverix_wait_ready }}
   throttle: 1
 
 - name: Restart the agent

@@ -1,6 +1,6 @@
 galaxy_info:
   author: The Souverix maintainers
-  description: Sets up the controllers of a Souverix region, and the agents of its hosts
+  description: Installs and configures the controller replicas and node agents of a Souverix region
   license: none
   min_ansible_version: "2.14"
   platforms:

@@ -1,11 +1,11 @@
-- name: Give the controller a changed proxy
+- name: Schedule a controller restart if the proxy changed
   ansible.builtin.debug:
     msg: /etc/souverix/proxy.env has changed
   changed_when: true
   when: souverix_proxy_file is changed # noqa: no-handler
   notify: Restart the controller
 
-- name: Create the directory for the authority
+- name: Create the CA directory
   ansible.builtin.file:
     path: /etc/souverix/ca
     state: directory
@@ -14,7 +14,7 @@
     mode: "0700"
 
 # This also copies other files that the configuration refers to, such as webhook secrets.
-- name: Copy the keys of the region
+- name: Copy the region's keys
   ansible.builtin.copy:
     src: "{{ item }}"
     dest: /etc/souverix/{{ item | relpath(souverix_directory) }}
@@ -26,7 +26,7 @@
   loop: "{{ query('ansible.builtin.fileglob', souverix_directory ~ '/*', souverix_directory ~ '/ca/*') | reject('match', '.*[.]toml$') }}"
   notify: Restart the controller
 
-- name: Create the directory for the certificate
+- name: Create the TLS directory
   ansible.builtin.file:
     path: /etc/souverix/tls
     state: directory
@@ -35,23 +35,23 @@
     mode: "0700"
 
 # Needed only once, because the controller renews its own certificate.
-- name: Issue the certificate of the controller
+- name: Issue the controller certificate
   ansible.builtin.command:
     cmd: >-
       runuser -u souverix -- souverixctl pki issue controller {{ souverix_domain }}-control
       --ca-dir /etc/souverix/ca --ip {{ souverix_address }} --out /etc/souverix/tls
     creates: /etc/souverix/tls/identity.pem
 
-- name: Move the log of a region that grows
+- name: Migrate from SQLite to etcd when replicas are added
   ansible.builtin.import_tasks: move_log.yml
   when: souverix_has_etcd and inventory_hostname in souverix_sqlite_hosts
 
 # Ansible removes a failed host from the play. Without this check, the other hosts would start a new, empty event log.
-- name: Go on only if the log has moved
+- name: Verify that the event log was migrated
   ansible.builtin.assert:
     that: souverix_sqlite_hosts | difference(ansible_play_hosts) | length == 0
     quiet: true
-    fail_msg: The log on {{ souverix_sqlite_hosts | join(', ') }} has not moved. Mend that host, and run the playbook again.
+    fail_msg: The event log on {{ souverix_sqlite_hosts | join(', ') }} was not migrated. Fix that host and rerun the playbook.
   any_errors_fatal: true
 
 - name: Configure the controller
@@ -62,14 +62,14 @@
     validate: souverix-controller check --config %s
   notify: Restart the controller
 
-- name: Start the controllers that have the log
+- name: Start existing replicas
   ansible.builtin.systemd:
     name: souverix-controller@{{ souverix_domain }}
     state: started
   when: inventory_hostname in souverix_started_hosts
 
-- name: Equip new replicas
-  ansible.builtin.import_tasks: equip.yml
+- name: Seed new replicas
+  ansible.builtin.import_tasks: seed_replica.yml
   when: souverix_started_hosts | length > 0 and inventory_hostname not in souverix_started_hosts
 
 # Flush handlers first, so that a new controller is not restarted right after it starts.
@@ -82,7 +82,7 @@
     enabled: true
     state: started
 
-- name: Wait until it serves
+- name: Wait for the controller to become ready
   ansible.builtin.command:
-    cmd: "{{ souverix_serves }}"
+    cmd: "{{ souverix_wait_ready }}"
   changed_when: false

@@ -1,5 +1,5 @@
 # etcd gets a dedicated CA, because its RBAC is not enabled and any trusted certificate has full access.
-- name: Create the directory for the keys of etcd
+- name: Create the local etcd key directory
   ansible.builtin.file:
     path: "{{ souverix_fleet }}/etcd"
     state: directory
@@ -8,7 +8,7 @@
   become: false
   run_once: true # noqa: run-once[task]
 
-- name: Make the authority of etcd
+- name: Create the etcd CA
   ansible.builtin.command:
     cmd: >-
       openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -noenc -days 7300
@@ -19,7 +19,7 @@
   become: false
   run_once: true # noqa: run-once[task]
 
-- name: Make the certificate of each member
+- name: Issue the etcd member certificates
   ansible.builtin.command:
     cmd: >-
       openssl req -x509 -CA ca.pem -CAkey ca.key -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -noenc -days 3650
@@ -31,7 +31,7 @@
   delegate_to: localhost
   become: false
 
-- name: Create the directory for certificates
+- name: Create the etcd certificate directory
   ansible.builtin.file:
     path: /etc/etcd
     state: directory
@@ -51,7 +51,7 @@
   loop_control:
     label: "{{ item.value }}"
 
-- name: Look whether this host is a member
+- name: Check whether this host is already an etcd member
   ansible.builtin.stat:
     path: /var/lib/etcd/souverix/member
   register: souverix_etcd_member
@@ -64,13 +64,13 @@
   notify: Restart etcd
 
 # Debian's unit does not restart etcd if it fails because the host has no IP address yet.
-- name: Create the directory for settings of the unit
+- name: Create the systemd drop-in directory
   ansible.builtin.file:
     path: /etc/systemd/system/etcd.service.d
     state: directory
     mode: "0755"
 
-- name: Have etcd started again after a failure
+- name: Configure etcd to restart on failure
   ansible.builtin.copy:
     content: |
       [Unit]
@@ -82,7 +82,7 @@
     mode: "0644"
   register: souverix_etcd_unit
 
-- name: Tell systemd about it # noqa: no-handler
+- name: Reload systemd # noqa: no-handler
   ansible.builtin.systemd:
     daemon_reload: true
   when: souverix_etcd_unit.changed

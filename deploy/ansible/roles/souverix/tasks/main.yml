@@ -1,14 +1,14 @@
-- name: Tell the other hosts the address of this one
+- name: Publish this host's address as a fact
   ansible.builtin.set_fact:
     souverix_address: "{{ souverix_address }}"
 
-- name: Make the keys and settings of the region
+- name: Generate the region's keys and configuration
   ansible.builtin.import_tasks: setup.yml
   run_once: true # noqa: run-once[task]
   delegate_to: localhost
   become: false
 
-- name: Keep the log of the region
+- name: Protect the existing event log
   ansible.builtin.import_tasks: log_kind.yml
   when: souverix_is_controller
 
@@ -17,14 +17,14 @@
   ansible.builtin.import_tasks: register.yml
   when: souverix_is_controller and souverix_parent | length > 0 and souverix_started_hosts | length == 0
 
-- name: Install the packages of each host
+- name: Set up the packages
   ansible.builtin.import_tasks: packages.yml
 
 - name: Set up the proxy
   ansible.builtin.import_tasks: proxy.yml
   when: souverix_https_proxy | length > 0
 
-- name: Set up an etcd of several members
+- name: Set up the etcd cluster
   ansible.builtin.import_tasks: etcd.yml
   when: souverix_has_etcd
 

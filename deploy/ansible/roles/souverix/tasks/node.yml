@@ -1,4 +1,4 @@
-- name: Give the agent a changed proxy
+- name: Schedule an agent restart if the proxy changed
   ansible.builtin.debug:
     msg: /etc/souverix/proxy.env has changed
   changed_when: true
@@ -12,7 +12,7 @@
     mode: "0644"
   notify: Restart the agent
 
-- name: Look for the certificate of the node
+- name: Check for an existing node certificate
   ansible.builtin.stat:
     path: /var/lib/souverix-node/tls/identity.pem
   register: souverix_identity
@@ -20,7 +20,7 @@
 - name: Enroll the node
   when: not souverix_identity.stat.exists
   block:
-    - name: Create a token for it
+    - name: Create a join token
       ansible.builtin.shell:
         cmd: |
           set -e
@@ -34,7 +34,7 @@
       changed_when: true
       no_log: true
 
-    - name: Get its certificate
+    - name: Request the node certificate
       ansible.builtin.command:
         cmd: >-
           souverix-node enroll --config /etc/souverix/node.toml --token-file - --wait 60
@@ -55,7 +55,7 @@
     enabled: true
     state: started
 
-- name: Wait until it has reached its controller
+- name: Wait for the agent to connect to its controller
   ansible.builtin.command:
     cmd: souverix-node status --check --state-dir /var/lib/souverix-node
   register: souverix_status

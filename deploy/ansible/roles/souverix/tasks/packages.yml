@@ -1,10 +1,10 @@
-- name: Read the list of packages, and install etcd if it is needed
+- name: Update the apt cache and install etcd if needed
   ansible.builtin.apt:
     name: "{{ 'etcd-server' if souverix_has_etcd else omit }}"
     update_cache: true
     cache_valid_time: 86400
 
-- name: Create a directory for the packages from this machine
+- name: Create the package cache directory
   ansible.builtin.file:
     path: /var/cache/souverix
     state: directory
@@ -16,7 +16,7 @@
     src: "{{ query('ansible.builtin.fileglob', souverix_packages ~ '/' ~ item ~ '_*.deb') | first }}"
     dest: /var/cache/souverix/{{ item }}.deb
     mode: "0644"
-  loop: "{{ souverix_wanted }}"
+  loop: "{{ souverix_package_names }}"
   when: souverix_packages | length > 0
 
 # apt-get is faster than Ansible's apt module, which installs one file at a time. An upgrade restarts the controller, so
@@ -25,8 +25,8 @@
   ansible.builtin.shell:
     cmd: >-
       apt-get install --yes --no-install-recommends
-      {{ souverix_wanted | map('regex_replace', '(.+)', '/var/cache/souverix/\1.deb' if souverix_packages else '\1') | join(' ') }}
-      && if systemctl --quiet is-active souverix-controller@{{ souverix_domain }}; then {{ souverix_serves }}; fi
+      {{ souverix_package_names | map('regex_replace', '(.+)', '/var/cache/souverix/\1.deb' if souverix_packages else '\1') | join(' ') }}
+      && if systemctl --quiet is-active souverix-controller@{{ souverix_domain }}; then {{ souverix_wait_ready }}; fi
   throttle: "{{ 1 if souverix_is_controller else 0 }}"
   environment:
     DEBIAN_FRONTEND: noninteractive

@@ -1,5 +1,5 @@
 # The systemd units read this file. If souverix_https_proxy is empty, an existing file is left unchanged.
-- name: Name the proxy
+- name: Configure the proxy
   ansible.builtin.copy:
     content: |
       https_proxy={{ souverix_https_proxy }}

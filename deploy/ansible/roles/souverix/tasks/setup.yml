@@ -1,5 +1,5 @@
 # Runs once, on the Ansible control node. After this, the root keys are needed only for key rotation.
-- name: Create the directory for keys and settings
+- name: Create the key and configuration directory
   ansible.builtin.file:
     path: "{{ souverix_fleet }}"
     state: directory
@@ -17,7 +17,7 @@
     creates: "{{ souverix_fleet }}/{{ souverix_domain }}"
 
 # Written only once, so that the operator's later edits are preserved.
-- name: Write the controller's initial settings
+- name: Write the controller's initial configuration
   ansible.builtin.template:
     src: initial-settings.toml.j2
     dest: "{{ souverix_settings }}"

@@ -2,7 +2,7 @@ souverix_is_controller: "{{ 'souverix_controllers' in group_names }}"
 souverix_is_node: "{{ 'souverix_nodes' in group_names }}"
 souverix_has_etcd: "{{ souverix_is_controller and groups.souverix_controllers | length > 1 }}"
 
-souverix_wanted: "{{ ['souverix-controller', 'souverixctl'] * souverix_is_controller + ['souverix-node'] * souverix_is_node }}"
+souverix_package_names: "{{ ['souverix-controller', 'souverixctl'] * souverix_is_controller + ['souverix-node'] * souverix_is_node }}"
 
 # The addresses at which agents and other replicas reach the controller replicas.
 souverix_controller_addresses: "{{ groups.souverix_controllers | map('extract', hostvars, 'souverix_address') | list }}"
@@ -18,9 +18,9 @@ souverix_sqlite: "(?m)^[^#\\n]*\\bkind\\s*=\\s*.sqlite"
 
 # The controller hosts' state before this run: the probe results, the hosts with a SQLite log, and the hosts on which a
 # controller has already run.
-souverix_answers: "{{ souverix_present.results | selectattr('rc', 'defined') | list }}"
-souverix_sqlite_hosts: "{{ souverix_answers | selectattr('stdout', 'search', 'sqlite') | map(attribute='item') | list }}"
-souverix_started_hosts: "{{ souverix_answers | selectattr('stdout', 'search', 'sqlite|started') | map(attribute='item') | list }}"
+souverix_probe_results: "{{ souverix_log_probe.results | selectattr('rc', 'defined') | list }}"
+souverix_sqlite_hosts: "{{ souverix_probe_results | selectattr('stdout', 'search', 'sqlite') | map(attribute='item') | list }}"
+souverix_started_hosts: "{{ souverix_probe_results | selectattr('stdout', 'search', 'sqlite|started') | map(attribute='item') | list }}"
 
 # A command that waits until the host's controller is ready. Replaying the event log can take several minutes.
-souverix_serves: runuser -u souverix -- souverix-controller health --config /etc/souverix/{{ souverix_domain }}.toml --wait 600
+souverix_wait_ready: runuser -u souverix -- souverix-controller health --config /etc/souverix/{{ souverix_domain }}.toml --wait 600

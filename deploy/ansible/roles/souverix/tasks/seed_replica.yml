@@ -1,5 +1,5 @@
 # etcd stores only recent events, so a new replica restores the archive, blobs and payloads from a backup.
-- name: Give a new replica the data of the others
+- name: Seed the new replica from a backup
   ansible.builtin.shell:
     cmd: |
       set -e
@@ -13,8 +13,8 @@
         key=$(souverixctl backup new-key key)
         souverixctl --tls tls --server {{ souverix_servers | join(',') }} backup create --encrypt-to "$key" --out backup
         souverix-controller restore backup --key-file key --config /etc/souverix/{{ souverix_domain }}.toml'
-  register: souverix_equipped
-  until: souverix_equipped.rc == 0
+  register: souverix_seed_result
+  until: souverix_seed_result.rc == 0
   retries: 5
   delay: 5
   changed_when: true
